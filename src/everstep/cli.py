@@ -37,8 +37,8 @@ OF_THE_LAUNCHER = {
     "config": "`config show`: print every option of `run`, and where its value is from.",
 }
 
-# The demo and a campaign drop variables with these prefixes. They would make them part of the job
-# that this shell belongs to, or of a job on the shell's cluster.
+# The demo and a campaign drop environment variables with these prefixes. Otherwise their processes
+# would become part of the job that this shell belongs to, or of a job on the shell's cluster.
 FOREIGN_PREFIXES = (
     "EVERSTEP_",
     "PET_",
@@ -124,6 +124,8 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"everstep {__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True, help="One of the above.")
+    # `main` handles `run`, `config show` and `config explain` before it uses this parser. They are
+    # added here only so that help and error messages name them.
     commands.add_parser("run")
     config = commands.add_parser("config")
     config.set_defaults(command=lambda _: config.print_help())
@@ -171,6 +173,7 @@ def command(*options: Option) -> Callable[[Command], Command]:
     """Register the decorated function as a subcommand, with its name and its docstring as help."""
 
     def add(function: Command) -> Command:
+        # The function `help_` becomes the command `help`, and `force_lead` becomes `force-lead`.
         COMMANDS[function.__name__.rstrip("_").replace("_", "-")] = function, options
         return function
 
@@ -299,6 +302,8 @@ def lighthouse(said: Said) -> None:
     given = {name: value for name, value in vars(said).items() if value is not None}
     given["jobs"] = tuple(given.get("jobs", ()))
     given |= _where_to_listen(said.bind, said.port)
+    # The receiver of notifications comes from `--notify`, or else from an environment variable.
+    # `where` names that source for error messages.
     where = receiver.VARIABLE if said.notify is None else "--notify"
     given["notify"] = receiver.receiver(given.get("notify", os.environ.get(where, "")), where)
     known = {
@@ -493,8 +498,10 @@ def jobs(said: Said) -> None:
     from everstep.link.local_lighthouses import LocalLighthouse
     from everstep.link.operate import lighthouse_status
 
+    # These jobs run on this machine, but have not given their status.
     unread: list[LocalLighthouse] = []
     if _names_lighthouse(said):
+        # `_target` reads `said.job`, but this command has no option `--job`.
         said.job = None
         summaries = [job["summary"] for job in lighthouse_status(_target(said))["jobs"].values()]
     else:
@@ -637,6 +644,7 @@ def demo(said: Said) -> None:
     environ = _without_foreign_variables()
     # The demo runs on the CPU, since the machine's GPUs might not divide among the groups.
     environ |= {"CUDA_VISIBLE_DEVICES": "", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+    # The demo's workers share the time of the kill through this file.
     killed_at = os.path.join(tempfile.gettempdir(), f"everstep-demo-{os.getpid()}")
     command = ["run", "--replica-groups", "3", "--max-restarts", "1"]
     command += ["-m", "everstep.demo", killed_at]
@@ -687,6 +695,7 @@ def campaign(said: Said) -> int:
     from everstep.campaign import course, plan
 
     given = {name: value for name, value in vars(said).items() if value is not None}
+    # "command" is not an option. `_parser` has stored this function under that name.
     del given["command"]
     given["script"] = tuple(said.script)
     if said.run_options is not None:

@@ -1,4 +1,9 @@
-"""The course of a campaign: each contender meets the failures, and is then judged."""
+"""The course of a campaign: each contender meets the failures, and is then judged.
+
+A *contender* is Everstep, or a *rival* that it is compared with, such as torchft. The *probe* is a
+module that is loaded into every worker, and records its steps. With `--replay`, the judge then
+trains the recorded steps again.
+"""
 
 import concurrent.futures
 import contextlib
@@ -60,6 +65,7 @@ def _put_through_failures(
         storage = Storage(plan.checkpoints or Path())
         if plan.checkpoints is not None:
             stack.enter_context(storage)
+        # The machine "head" never fails. It runs the contender's service, if there is one.
         machines = stack.enter_context(Machines(["head", *plan.machines], folder, variables))
         job = Job(plan, contender, machines, folder)
         _say(f"{contender.name} starts on {plan.nodes} nodes. Their logs are in {folder / 'logs'}")
@@ -95,6 +101,7 @@ def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, 
 
 
 def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:
+    # If the contender's number of failures is None, it meets the whole schedule.
     schedule = job.plan.schedule[: job.contender.failures]
     written_at = time.monotonic()
     for number, planned in enumerate(schedule, start=1):
@@ -107,9 +114,11 @@ def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:
         if time.monotonic() > written_at + WRITE_EVERY_S:
             results.write()
             written_at = time.monotonic()
+    # Let the job train for the least number of steps that lie between two failures.
     job.until_steps(CALM_STEPS[0])
     job.note_usage()
-    # The replay is to end at the job's last weights.
+    # The replay is to end at the job's last weights. So tell the probe of one worker to save its
+    # weights, and give it a few steps to do that.
     job.order(job.worker(job.nodes[0], 0), "keep")
     job.until_steps(3)
 

@@ -1,4 +1,8 @@
-"""One contender's job on its machines: starts it, follows its steps, and waits for conditions."""
+"""One contender's job on its machines: starts it, follows its steps, and waits for conditions.
+
+A *contender* is a launcher with its script, which the campaign puts through failures. Each worker
+loads a *probe* (probe.py), which writes the worker's steps to a file and obeys orders.
+"""
 
 import collections
 import contextlib
@@ -18,7 +22,7 @@ LOG_LINES_SHOWN = 15
 
 
 class Stalled(Exception):
-    """What the campaign waited for has not happened within its patience."""
+    """What the campaign waited for has not happened within `Plan.patience_s`."""
 
 
 class Finished(Exception):
@@ -37,7 +41,8 @@ class Job:
         # The number of steps that have been seen, lost ones included.
         self.steps = 0
         self._folder = folder
-        # The last step that counted, of each node and local rank.
+        # The last step that counted, of each node and local rank. A step does not count while its
+        # worker only follows the others to catch up.
         self._latest: dict[tuple[str, int], Step] = {}
         # When the last steps of the job were made, and the weights that they have led to.
         self._recent: collections.deque[tuple[float, str]] = collections.deque(maxlen=10)
@@ -47,6 +52,7 @@ class Job:
     # ---- acting
 
     def start(self, *nodes: str) -> None:
+        """Start these nodes afresh. With `restarts_all`, start all nodes that have power."""
         if self.contender.restarts_all:
             nodes = tuple(node for node in self.nodes if node not in self.without_power)
         self.machines.kill(*nodes)
@@ -68,7 +74,8 @@ class Job:
         self.start(*nodes)
 
     def order(self, pid: int, text: str) -> Path:
-        """Give a worker's probe an order, and return its file."""
+        """Order a worker's probe to hang, raise or lag, for example. Return the order's file."""
+        # The file is renamed into place, so that the probe never reads half an order.
         draft = self._folder / "orders" / "draft"
         draft.write_text(text)
         return draft.rename(draft.with_name(str(pid)))
@@ -140,10 +147,13 @@ class Job:
                 with file.open("rb") as stream:
                     stream.seek(offset)
                     text = stream.read()
+                # An unfinished last line is read again the next time.
                 self._offsets[file] = offset + text.rfind(b"\n") + 1
                 steps += [it for it in parse(text) if isinstance(it, Step) and it.counts]
         for step in sorted(steps, key=lambda it: it.at):
             self._latest[step.node, step.local_rank] = step
+            # Every worker reports each step. To count it once, look only at the first part of a
+            # sharded model, and skip a report whose digest of the weights (`after`) is known.
             if step.part == 0 and all(step.after != weights for _, weights in self._recent):
                 self._recent.append((step.at, step.after))
                 self.steps += 1

@@ -9,6 +9,8 @@ from pathlib import Path
 
 from everstep.campaign.network import Hosts
 
+# This shell script sets the host name to $1, mounts the file $2 as /etc/hosts, hides the name
+# servers, and runs its remaining arguments as a command.
 _BOOT = (
     'hostname "$1" && mount --bind "$2" /etc/hosts && shift 2 && '
     "{ [ ! -e /etc/resolv.conf ] || mount --bind /dev/null /etc/resolv.conf; } && "
@@ -38,7 +40,8 @@ class Machines:
         self.network.__exit__()
 
     def start(self, name: str, command: Sequence[str]) -> None:
-        # The sandbox's /run is in memory, and its path is short enough for a socket.
+        # The campaign has a /run of its own (sandbox.py). It is in memory, and the path is short
+        # enough for a Unix socket.
         disk = Path("/run", self._folder.name, name)
         disk.mkdir(parents=True, exist_ok=True)
         enter = ["nsenter", f"--net={self.network.file(name)}", "unshare", "--mount", "--uts"]
@@ -60,6 +63,7 @@ class Machines:
         """Kill all processes of these machines, and return when they are gone."""
         programs = [self.programs.pop(name) for name in names if name in self.programs]
         pids = [program.pid for program in programs if program.poll() is None]
+        # Repeat until no process is found, since one may have forked after it was listed.
         while pids := [*pids, *(pid for name in names for pid in self._processes(name))]:
             # Stop them all first, so that none reacts to the death of another.
             for number in (signal.SIGSTOP, signal.SIGKILL):
@@ -71,6 +75,7 @@ class Machines:
             pids = []
 
     def _processes(self, name: str) -> list[int]:
+        """Return the ids of all processes in this machine's network namespace."""
         namespace = os.stat(self.network.file(name))
         pids = []
         for entry in filter(str.isdigit, os.listdir("/proc")):

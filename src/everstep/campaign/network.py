@@ -36,6 +36,7 @@ class Hosts:
         self._remove()
 
     def file(self, name: str) -> str:
+        """Return the path of the file through which a process enters the host's namespace."""
         return f"/run/netns/{self._namespace(name)}"
 
     def address(self, name: str) -> str:
@@ -48,13 +49,13 @@ class Hosts:
             self._rule("add", sender, receiver)
 
     def cut(self, these: Iterable[str], those: Iterable[str]) -> None:
-        """Nothing arrives, either way."""
+        """Drop all packets between `these` hosts and `those`, in both directions."""
         for a, b in itertools.product(these, list(those)):
             self.lose(a, b)
             self.lose(b, a)
 
     def cut_off(self, *names: str) -> None:
-        """These can reach each other, and nobody else."""
+        """Cut the named hosts off from all others. They can still reach each other."""
         self.cut(names, [name for name in self._numbers if name not in names])
 
     def unplug(self, name: str) -> None:
@@ -71,7 +72,7 @@ class Hosts:
             _ip("-n", self._router, "rule", what, way, self.address(name), "blackhole")
 
     def slow(self, receiver: str, bytes_per_s: int) -> None:
-        """From here on no more than that arrives at `receiver`, of everything together."""
+        """Limit the traffic to `receiver`, from all senders together, to `bytes_per_s`."""
         limit = ("tbf", "rate", f"{8 * bytes_per_s}bit", "burst", "128kb", "latency", "100ms")
         _run(
             "tc",
@@ -86,6 +87,7 @@ class Hosts:
         )
 
     def heal(self) -> None:
+        """Undo every `lose`, `cut` and `cut_off`."""
         for sender, receiver in self._lost:
             self._rule("del", sender, receiver)
         self._lost.clear()
@@ -103,6 +105,7 @@ class Hosts:
         _ip("-n", namespace, "link", "set", "lo", "up")
 
     def _add(self, namespace: str, number: int) -> None:
+        """Make a host, and connect its `eth0` to the router's interface `v<number>`."""
         self._make(namespace)
         _ip(
             "-n",

@@ -32,6 +32,8 @@ class Line:
 
 
 def picture(verdicts: dict[str, Verdict]) -> str:
+    """Return the SVG. `verdicts` has each run's results by name, and Everstep's must come first."""
+    # The rivals are the runs of the other tools, which Everstep is compared with.
     first, *rivals = verdicts.values()
     # Everstep's run has more failures than the rivals', and is shown for as long as theirs.
     end_s = max(verdict.curve[-1].at_s for verdict in rivals or [first])
@@ -47,6 +49,7 @@ def picture(verdicts: dict[str, Verdict]) -> str:
     panels = [("Training loss", "minutes", losses), ("Steps made", "minutes", progress)]
     legend = dict(zip(verdicts, itertools.cycle(COLOURS)))
 
+    # `retraining` has the validation losses of Everstep's run, and of runs without failures.
     if first.retraining.losses:
         validated = [float(step) for step in first.retraining.steps]
         runs = [*first.retraining.undisturbed, first.retraining.losses]
@@ -75,6 +78,7 @@ def _smoothed(curve: list[Point]) -> list[Pair]:
     for point in curve:
         if point.loss is not None and math.isfinite(point.loss):
             by_step[point.step] = point.loss
+            # Early in the run, the mean covers only the last quarter of the steps so far.
             last = range(point.step - min(SMOOTHED_STEPS, point.step // 4), point.step + 1)
             mean = statistics.fmean(by_step[step] for step in last if step in by_step)
             points.append((point.at_s / 60, mean))
@@ -124,6 +128,7 @@ def _panel(title: str, unit: str, lines: list[Line]) -> list[str]:
     parts.append(_text(across(x_ticks[-1] / 2), floor + 34, unit, 'text-anchor="middle"'))
     for line in lines:
         drawn = [(across(x), down(y)) for x, y in line.points if math.isfinite(y)]
+        # `groupby` merges consecutive points that were rounded to the same place.
         path = " ".join(f"{x},{y}" for (x, y), _ in itertools.groupby(drawn))
         style = f'fill="none" stroke="{line.colour}" stroke-width="{line.width}"'
         parts.append(f'<polyline points="{path}" {style} stroke-linejoin="round"/>')
@@ -131,6 +136,7 @@ def _panel(title: str, unit: str, lines: list[Line]) -> list[str]:
             at = across(failure.at_s / 60)
             heights = [y for x, y in drawn if x <= at]
             fill = line.colour if failure.is_total else "white"
+            # The mark is at the height of the last point before the failure, if there is one.
             parts += [_mark(at, y, line.colour, fill) for y in heights[-1:]]
     return parts
 

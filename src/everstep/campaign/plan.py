@@ -1,4 +1,4 @@
-"""What a campaign is asked to do, and with which launchers."""
+"""The options of a campaign, which puts a script through failures, and the launchers it tries."""
 
 import dataclasses
 import sys
@@ -20,9 +20,9 @@ class Contender:
     name: str
     # This returns the command for a node, given its name and those of all nodes, oldest first.
     command: Callable[[str, Sequence[str]], list[str]]
-    # It meets only the first failures of the schedule, if this is given.
+    # If this is set, the launcher is put through only this many of the scheduled failures.
     failures: int | None = None
-    # This runs on a machine called `head`, which never fails.
+    # This command runs on an extra machine called `head`, which never fails.
     service: tuple[str, ...] = ()
     # When one node's launcher ends or a node comes, all start again, as in a Slurm job.
     restarts_all: bool = False
@@ -44,7 +44,9 @@ class Plan:
     run_options: tuple[str, ...] = ("--replica-groups", "auto")
     checkpoints: Path | None = None
     save_every: int = 100
+    # A file with the same training in plain PyTorch.
     replay: Path | None = None
+    # How long the job may take to recover.
     patience_s: float = 400.0
 
     def check(self) -> None:
@@ -87,7 +89,8 @@ class Plan:
 
     @property
     def machines(self) -> list[str]:
-        """The names of the first nodes, and of all that will replace one."""
+        """The names of the nodes that the job starts with, and of all that will replace one."""
+        # A "first-node" failure takes the first node away for good, so a new machine is needed.
         replacements = sum(planned.kind == "first-node" for planned in self.schedule)
         return [f"node{number}" for number in range(self.nodes + replacements)]
 

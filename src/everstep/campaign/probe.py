@@ -2,7 +2,10 @@
 
 A `sitecustomize` module loads it into every Python process of the job, so the script needs no
 change. It follows the first torch optimizer that makes a step, and takes the loss from
-`backward()`. An *order* is a file `orders/PID` in the run's folder.
+`backward()`.
+
+The campaign gives a worker an *order* by writing the file `orders/PID` in the run's folder. Its
+text is "hang", "raise", "lag SECONDS", or "keep", which has the weights saved after each step.
 """
 
 import contextlib
@@ -26,7 +29,8 @@ from everstep.campaign.judge.records import Abort, Batch, Step, WorkerRecord, li
 if TYPE_CHECKING:
     import torch
 
-# For the replay, the weights are kept after one in this many steps.
+# The weights are saved once in this many steps. judge/replay.py repeats the job's steps in plain
+# PyTorch, and compares its own weights with these.
 KEEP_EVERY = 50
 SITECUSTOMIZE = """\
 import importlib.machinery, os, sys
@@ -57,7 +61,7 @@ class Vote(NamedTuple):
     number: int | None = None
     groups: int = 1
     is_committed: bool = True
-    # False while the worker only follows the others.
+    # False while the worker contributes nothing: it runs along, or was left out of the quorum.
     counts: bool = True
 
 
@@ -81,6 +85,7 @@ class Probe:
         self._node = socket.gethostname()
         # The shapes of the parameters of the optimizer that is followed.
         self._shapes: list[Any] = []
+        # The digests of the weights before and after the latest optimizer step.
         self._before = ""
         self._after = ""
         # What is known of the step at hand.
@@ -112,7 +117,8 @@ class Probe:
         @functools.wraps(decide)
         def watched_decide(self: Any, objection: str = "", **how: Any) -> Any:
             result = decide(self, objection, **how)
-            # With an objection the script itself makes no step, which is no loss.
+            # An objection means that the script skips the update on purpose, as a GradScaler does.
+            # That is not recorded as an aborted step.
             if not objection:
                 counts = not result.ran_along and not result.is_left_out
                 note_vote(Vote(result.step, result.participants, result.committed, counts))
@@ -138,7 +144,8 @@ class Probe:
 
     def _after_step(self, optimizer: "torch.optim.Optimizer") -> None:
         parameters = self._followed(optimizer)
-        # torch's checkpoint functions make a step without a pass, to create an optimizer's state.
+        # Ignore a step without a backward pass. torch's checkpoint functions make such a step to
+        # create an optimizer's state.
         if not parameters or not self._has_pass:
             return
         self._after = _digest(parameters)
@@ -171,6 +178,7 @@ class Probe:
         parameters = [it for group in optimizer.param_groups for it in group["params"]]
         shapes = [it.shape for it in parameters]
         self._shapes = self._shapes or shapes
+        # Only the beginning is compared, so the optimizer still matches after `add_param_group`.
         return parameters if shapes[: len(self._shapes)] == self._shapes else []
 
     def _keep(self, parameters: "list[torch.Tensor]") -> None:
@@ -222,6 +230,7 @@ def _digest(parameters: "list[torch.Tensor]") -> str:
     integers = {1: torch.int8, 2: torch.int16, 4: torch.int32}
     sums = []
     for parameter in parameters:
+        # Of a DTensor, take this rank's shard.
         local = getattr(parameter, "to_local", parameter.detach)().detach()
         bits = local.flatten().view(integers.get(local.element_size(), torch.int64))
         sums.append(int(bits.sum(dtype=bits.dtype)))
@@ -239,6 +248,7 @@ class _AfterImport(importlib.abc.MetaPathFinder):
     def find_spec(self, name: str, *_: Any, **__: Any) -> importlib.machinery.ModuleSpec | None:
         if name != self._name or self._is_looking:
             return None
+        # `importlib.util.find_spec` asks this finder too, so the flag prevents a recursion.
         self._is_looking = True
         try:
             spec = importlib.util.find_spec(name)

@@ -12,7 +12,9 @@ from everstep.campaign.table import tables
 
 class Results:
     def __init__(self, plan: Plan) -> None:
-        # Both have the contenders' names as keys, with Everstep first.
+        # A *contender* is a launcher with its script that the campaign puts through the failures.
+        # Both dicts have the contenders' names as keys, with Everstep first. A `Retraining` holds
+        # the results of replaying a run and of training without failures, for comparison.
         self.retrainings: dict[str, Retraining] = {}
         self.verdicts: dict[str, Verdict] = {}
         self._plan = plan
@@ -20,12 +22,14 @@ class Results:
     def folder_of(self, name: str) -> Path:
         """Return the folder for a contender's run, which is judged from now on."""
         self.retrainings.setdefault(name, Retraining())
+        # The folder is named after the first word, such as "torchft" for "torchft 0.2.0".
         return self._plan.results.resolve() / name.split()[0].lower()
 
     def write(self) -> str:
         """Write the three files, and return the tables. Before the first step there are none."""
         for name, retraining in self.retrainings.items():
             self.verdicts[name] = judge(self.folder_of(name), retraining)
+        # A run that has not made a step yet has an empty curve, and is left out.
         verdicts = {name: verdict for name, verdict in self.verdicts.items() if verdict.curve}
         if not verdicts:
             return ""

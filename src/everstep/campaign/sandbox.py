@@ -61,6 +61,7 @@ def _sandboxed(command: list[str]) -> list[str]:
     as_root = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
     namespaces = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
     unshare = ["setpriv", "--pdeathsig", "KILL", "unshare", *as_root, *namespaces]
+    # The second "sh" becomes the shell's $0, so that `command` becomes its "$@".
     return [*unshare, "sh", "-c", _FIRST_PROCESS, "sh", *command]
 
 

@@ -18,8 +18,8 @@ KINDS = {
 }
 # These kinds need to know where the script keeps its checkpoints.
 OF_CHECKPOINTS = ("storage", "damage")
-# A process's first ten steps may take minutes before they count as a hang. So all workers make more
-# than that before the next failure.
+# The range of the number of steps between two failures. In a process's first ten steps, a hang may
+# be detected only after minutes. So all workers make more than ten steps before the next failure.
 CALM_STEPS = (12, 20)
 OUTAGE_S = (3.0, 6.0)
 
@@ -37,7 +37,7 @@ class Planned:
     local_rank: int
     # How long a node or the network is away.
     outage_s: float
-    # Which of a kind's two forms it takes, if it has two.
+    # Only the kind "storage" uses this. If set, the disk refuses writes instead of being full.
     is_variant: bool
 
 

@@ -31,7 +31,8 @@ class Storage:
             self._folder.rmdir()
 
     def fill(self) -> bool:
-        """Leave no free space. Return False if a write came between."""
+        """Shrink the disk to what is in use. Return False if more was written in the meantime."""
+        # The size is at least 1, because to tmpfs a size of 0 means no limit.
         return self._remount(f"size={max(1, shutil.disk_usage(self._folder).used)}")
 
     def refuse_writes(self) -> bool:
@@ -42,7 +43,10 @@ class Storage:
         return self._remount(f"rw,{USUAL_SIZE}")
 
     def files(self) -> dict[Path, tuple[int, float]]:
-        """Return the size of each large file, and when it was last written."""
+        """Return the size of each large file, and when it was last written.
+
+        A file is *large* if it has more than half the size of the largest one.
+        """
         found = {}
         # The job deletes old checkpoints meanwhile.
         with contextlib.suppress(FileNotFoundError):
@@ -68,7 +72,8 @@ class Storage:
             return
         newest = max(files, key=lambda file: files[file][1])
         with newest.open("r+b") as stream:
-            # A checkpoint with Adam's state has the weights in its first third.
+            # A checkpoint with Adam's state has the weights in its first third. Aim at the middle
+            # of that third.
             offset = stream.seek(files[newest][0] // 6)
             block = stream.read(DAMAGED_BYTES)
             stream.seek(offset)

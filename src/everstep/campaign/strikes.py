@@ -1,4 +1,8 @@
-"""Makes each kind of failure. A method returns when the cause is gone, and the job may recover."""
+"""Causes each kind of failure that `everstep campaign` puts a job through.
+
+The method for a kind returns when the cause is gone, so that the job may recover. A worker is made
+to hang, raise or lag by an *order*: a file that probe.py reads inside the worker's process.
+"""
 
 import contextlib
 import os
@@ -11,7 +15,7 @@ from everstep.campaign.judge.records import Failure, Trouble
 from everstep.campaign.schedule import Planned
 from everstep.campaign.storage import Storage
 
-# A slow node needs this many usual steps longer, for so many steps.
+# A slow worker lags by the time of LAG_STEPS usual steps, and does so for SLOW_STEPS steps.
 LAG_STEPS = 2
 SLOW_STEPS = 4
 # A job is expected to have saved twice after this many intervals between saves.
@@ -72,6 +76,7 @@ class Strikes:
 
     def _wait_for(self, planned: Planned) -> None:
         job = self._job
+        # The fractional part of `after_steps` is the moment within a step.
         steps, moment = divmod(planned.after_steps, 1)
         job.until_steps(int(steps))
         if planned.kind == "damage":
@@ -117,11 +122,13 @@ class Strikes:
     def _hang(self, planned: Planned, node: str) -> None:
         pid = self._job.worker(node, planned.local_rank)
         self._until_obeyed(pid, "hang")
+        # The contender is the launcher under test. For some, the campaign acts as the watchdog.
         if self._job.contender.watchdog_s is not None:
             self._job.pause(self._job.contender.watchdog_s)
             _kill(pid)
 
     def _until_obeyed(self, pid: int, text: str) -> None:
+        # The worker deletes the order's file when it obeys, which it does in `backward()`.
         order = self._job.order(pid, text)
         self._job.until(lambda: not order.exists(), "the worker called backward()")
 
@@ -161,6 +168,7 @@ class Strikes:
         """The disk is full, or refuses to write, for so long that a save meets it."""
         job = self._job
         harm = self._storage.refuse_writes if planned.is_variant else self._storage.fill
+        # `harm` returns False if a write gets in its way, and `until` then calls it again.
         job.until(harm, "no checkpoint was being written")
         job.until_steps(job.plan.save_every + QUIET_STEPS)
         # A save may be tried again for some seconds.

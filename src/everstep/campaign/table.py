@@ -1,4 +1,8 @@
-"""Turns the judge's verdicts into Markdown tables."""
+"""Turns the results of a campaign into Markdown tables.
+
+A campaign puts a job through failures. There is a Verdict for each *contender*, which is a system
+under test such as Everstep or torchrun. A verdict has one Cost for each failure.
+"""
 
 import statistics
 from collections.abc import Sequence
@@ -75,6 +79,7 @@ def _by_cause(costs: list[Cost]) -> str:
 
 
 def _goodput(costs: list[Cost]) -> str:
+    """Return the percentage of the measured time that was not lost to failures."""
     seconds = sum(cost.window_s for cost in costs)
     lost_s = sum(cost.time_lost_s for cost in costs)
     return f"{100 * (1 - lost_s / seconds):.0f} %" if seconds else "unknown"
@@ -89,8 +94,9 @@ def _median_s(seconds: list[float]) -> str:
 
 
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Return a table whose columns line up in a terminal too. The last one may be long."""
+    """Return a table whose columns line up in a terminal too. The last column is ragged."""
     widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
+    # The last column may hold long texts, so it is padded only to the width of its heading.
     widths[-1] = len(head[-1])
     lines = [head, ["-" * width for width in widths], *rows]
     return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)

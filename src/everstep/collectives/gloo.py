@@ -222,7 +222,13 @@ class GlooProcessGroup(RebuiltProcessGroup):
 
 
 class GlooGroup(QuorumGroup[GlooWork]):
-    """The Gloo group of one quorum, and the sockets that belong to it."""
+    """The Gloo group of one quorum, and the sockets that belong to it.
+
+    These attributes come from the base class. `ended` is set when the build has ended, with or
+    without success. `is_severed` is True from `condemn` on, even before the sockets are cut.
+    `_client` is the build's connection to the store. `_pending` holds the operations that are not
+    yet known to have ended.
+    """
 
     def __init__(self, membership: Membership, bind_host: str | None, threads: int) -> None:
         super().__init__(membership)
@@ -385,6 +391,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self.condemn()
         if self._linger is None:
             self.cut(is_idle=not self._pending)
+        # Wait for the operations. `self.drain` would stop waiting GIVE_UP_AFTER_S after the cut.
         super().drain(time.monotonic() + SETTLE_TIMEOUT_S)
         with self._cut_lock:
             linger = self._linger
@@ -411,6 +418,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         """Return whether a socket with these ends is one of this group's connections."""
         if ends.remote is None or self._listener is None:
             return False
+        # It was either accepted at our port (an address is a host and a port), or leads to a peer.
         return ends.local[1] == self._listener[1] or ends.remote in self._peers
 
     def _build(self) -> None:
@@ -455,6 +463,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         assert self._listener is not None
         assert self.wires is not None
         vote_port = self.wires.open(self._listener[0])
+        # So far, `said` holds only the bytes that this member has passed to `configure`.
         own = _Introduction(joined(self._listener), mine, vote_port, self.said[0])
         members = list(map(_decode, self._gather("members", _encode(own))))
         self._peers = {

@@ -51,6 +51,8 @@ def leave_alone(sockets: Iterable[OpenSocket]) -> None:
     wanted = set(sockets)
     for entry in tuple(_entries()):
         if entry.opened in wanted:
+            # An epoll reports errors and hang-ups even with an empty mask. EPOLLONESHOT makes it
+            # do so only once.
             event = _Event(select.EPOLLONESHOT, entry.data)
             # This fails if the owner has removed the entry meanwhile. Then there is nothing to do.
             _libc.epoll_ctl(entry.epoll_fd, _EPOLL_CTL_MOD, entry.opened.fd, ctypes.byref(event))

@@ -17,7 +17,9 @@ sets the first two for the groups that are built here. If the script has made an
 that group's monitor would end the process too. So `everstep run` turns the monitor off in the
 environment of its workers.
 
-rebuilt.py describes the stages in which a group ends (condemn, cut, drain, take_down).
+A *group* here is a communicator, not a replica group. Its base class is in rebuilt.py. It ends in
+stages: `condemn` stops new operations and sets `is_severed`, `cut` makes the running ones fail,
+`drain` waits until they no longer touch their tensors, and `take_down` frees the group.
 
 This has run on emulated GPUs only (docs/gpu.md).
 """
@@ -300,7 +302,7 @@ class NcclWork:
     def settle(self, deadline: float, meanwhile: Callable[[], object] = nothing) -> bool:
         """Wait, and return False if the operation has not ended by `deadline`.
 
-        This raises only if `meanwhile` does.
+        `meanwhile` is called repeatedly during a long wait. This raises only if `meanwhile` does.
         """
         for pause_s in itertools.chain(_PAUSES_S, itertools.repeat(_LONGEST_PAUSE_S)):
             if self.is_completed():
@@ -317,7 +319,9 @@ class NcclWork:
         work = self._work
         if work is None:
             return True
-        # The order matters: first `is_aborted` is read, then the GPU is asked, then `is_severed`.
+        # The order matters. `is_severed` is read after the GPU is asked: if it is still False, the
+        # operation has ended before any abort. `is_aborted` is read first: if it is set, `judge`
+        # has run and the abort is over, so `_is_valid` is final.
         was_aborted = group.is_aborted.is_set()
         if self._has_ended():
             if not group.is_severed:
@@ -400,6 +404,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
 
     def cut(self) -> None:
         if self._client is not None:
+            # This is the connection to the store, on which a build may be waiting.
             self._client.sever()
         self.ends_by = min(self.ends_by, time.monotonic() + ABORT_TIMEOUT_S)
         if (
@@ -465,6 +470,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         return [] if fd < 0 else [fd]
 
     def keep(self) -> None:
+        """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""
         if self._nccl is not None and not isinstance(self._nccl, Alone):
             torch_private.keep_beyond_exit(self._nccl)
 
@@ -494,6 +500,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
             telling.start()
             self._id_sender = telling
         elif me.size > 1:
+            # `_gather` returns each member's value by rank. Rank 0's value is the id.
             torch_private.put_nccl_id(store, self._gather("nccl", b"")[0])
         self._raise_if_severed()
         nccl.eager_connect_single_device(gpu.device)

@@ -65,7 +65,7 @@ class Membership:
 
 
 def nothing() -> None:
-    """Do nothing. This is the default for callbacks such as `meanwhile`."""
+    """Do nothing. This is the default for callbacks, such as `meanwhile` of `Work.wait`."""
 
 
 class Work(Protocol):
@@ -149,7 +149,10 @@ class ReconfigurableProcessGroup(ABC):
 
     @property
     def wires(self) -> "Wires":
-        """The current group's connections for votes. Raises StepInterrupted if they are severed."""
+        """The current group's TCP connections, over which members vote on whether a step commits.
+
+        Raises StepInterrupted if they have been shut down.
+        """
         raise LocalProtocolError("this group has none")
 
     @property

@@ -73,6 +73,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
         # The bytes that each member passed to `configure`, by rank. Until the group is built, the
         # list holds only our own.
         self.said = [b""]
+        # Plain TCP connections between the members, for the vote on whether a step commits.
         self.wires: Wires | None = None
         # This is set when the group is condemned or its build has ended.
         self.changed = threading.Event()
@@ -220,6 +221,8 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         self._is_closed = False
         self._building: QuorumGroup[Any] | None = None
         self._current: QuorumGroup[Any] | None = None
+        # Earlier groups stay open until `release_previous`, which is called when every member has
+        # used the current one.
         self._previous: list[QuorumGroup[Any]] = []
         # Only the thread that configures the group uses these.
         self._helpers: list[threading.Thread] = []
@@ -300,6 +303,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
     def wires(self) -> Wires:
         wires = None if self._current is None else self._current.wires
         if wires is None:
+            # The base class raises LocalProtocolError.
             return super().wires
         wires.check()
         return wires

@@ -24,6 +24,7 @@ def reduce(rank: int, size: int, file: str, backend: str) -> None:
     dist.all_reduce(tensor)
     found = sorted(set(tensor.tolist()))
     dist.destroy_process_group()
+    # Every element must be the sum of the ranks, 0 + 1 + ... + (size - 1).
     if found != [size * (size - 1) / 2]:
         raise RuntimeError(f"the sum over {size} processes is wrong: {found[:5]}")
 

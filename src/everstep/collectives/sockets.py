@@ -154,6 +154,7 @@ def has_peer_gone(opened: OpenSocket) -> bool:
         return True
     with sock:
         try:
+            # The first byte of the kernel's `struct tcp_info` is the connection's state.
             state = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
         except OSError:
             return True
@@ -177,6 +178,7 @@ def open_recognised(
         if len(found) == 1:
             close_on_exec(found)
             return opened, found[0]
+        # Drop the result before the next try, so that its socket is closed.
         del opened
     raise OSError(f"could not tell our own new socket from others, {TRIES_MAX} times in a row")
 
@@ -218,6 +220,7 @@ def _duplicate(opened: OpenSocket) -> socket.socket | None:
             # SOCK_NONBLOCK only informs Python. Without it, a script's `setdefaulttimeout()` would
             # make Python change the blocking mode, which the duplicate shares with the original.
             sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=fd)
+            # `sock` owns the descriptor now, so the `finally` below must not close it.
             fd = -1
             if sock.proto == socket.IPPROTO_TCP:
                 return sock

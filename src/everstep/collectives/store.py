@@ -82,12 +82,15 @@ class HostedStore:
 
     def __init__(self, bind_host: str = "127.0.0.1", token: bytes = b"") -> None:
         """Listen on a free port. Raise OSError if `bind_host` is not an address of this host."""
+        # Use the address family, IPv4 or IPv6, of the host's first address.
         family = socket.getaddrinfo(bind_host, 0, type=socket.SOCK_STREAM)[0][0]
         listener = socket.create_server((bind_host, 0), family=family, backlog=MEMBERS_MAX)
         # Members pass this as `Membership.store`.
         self.address = joined(listener.getsockname()[:2])
+        # Closing `self._wake` makes `wake` readable, which stops the server's thread.
         self._wake, wake = socket.socketpair()
         gatherings = _Gatherings(Gate(listener, Badge(secret=token, purpose=PURPOSE)))
+        # A forked child must not keep these sockets open, or it would hide this process's death.
         self._lift_guard = fork_guard.guard(gatherings.server.fds)
         self._thread = threading.Thread(
             target=gatherings.serve, args=(wake,), name="everstep-store", daemon=True
@@ -111,6 +114,7 @@ class _Gathering(msgspec.Struct):
     """The all-gather under one key: the values received so far, and their connections, by rank."""
 
     size: int
+    # msgspec gives each instance new dicts, so these defaults are not shared.
     values: dict[int, bytes] = {}
     members: dict[int, Connection] = {}
 
@@ -232,6 +236,7 @@ class StoreClient:
 
         Raise TimeoutError after `timeout_s`, and PeerLost if the store is gone.
         """
+        # The signature also covers the key, rank and size, so the store cannot swap two values.
         sealed = seal(self._token, f"{key} {rank}/{size}", value)
         self._send(Bring(key, rank, size, sealed), time.monotonic() + timeout_s)
 
@@ -282,6 +287,7 @@ class StoreClient:
         return reply.ranks if isinstance(reply, Missing) else []
 
     def _send(self, request: Request, deadline: float) -> None:
+        # The timeout stays above 0, since 0 would make the socket non-blocking.
         self._sock.settimeout(max(0.001, deadline - time.monotonic()))
         try:
             self._sock.sendall(frame(request))
@@ -329,6 +335,8 @@ def connect_store(
         if is_severed():
             raise StepInterrupted("aborted while connecting to the store")
 
+    # The badge is what this side presents in the handshake. `complete` waits until the handshake
+    # is done, and calls `check` every few milliseconds meanwhile.
     badge = Badge(secret=token, purpose=PURPOSE, about=keys.encode())
     try:
         return StoreClient(

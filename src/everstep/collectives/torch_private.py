@@ -282,6 +282,7 @@ class _OwnRanks(Mapping[int, int]):
         self._group = group
 
     def __getitem__(self, rank: int) -> int:
+        # `get_rank` looks the rank up by way of `get_group_rank`, so it is two frames up.
         if _is_get_rank(sys._getframe(2)):
             return self._group.rank()
         if not 0 <= rank < len(self):
@@ -534,7 +535,9 @@ def reconnect_store(severed: OpenSocket, address: Address, timeout_s: float) -> 
     open_it = functools.partial(
         _c10d.TCPStore, *address, wait_for_workers=False, timeout=timedelta(seconds=timeout_s)
     )
+    # Open a second store, and find its socket. `_store` keeps that socket open until the `dup2`.
     _store, new = open_recognised(open_it, lambda ends: ends.remote == address)
+    # If the old socket was closed meanwhile, its descriptor may belong to another file by now.
     if is_open(severed):
         os.dup2(new.fd, severed.fd, inheritable=False)
 
@@ -619,6 +622,7 @@ def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
 
     def load(part: torch.nn.Module, own: dict[str, Any], prefix: str) -> None:
         about = metadata.get(prefix[:-1], {})
+        # True is the argument `strict`.
         part._load_from_state_dict(own, prefix, about, True, missing, unexpected, errors)
         # One pass over the keys sorts them by child, where torch makes a pass for each child.
         by_child: dict[str, dict[str, Any]] = {}
@@ -696,6 +700,7 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
 
 def writes_to(tensor: Tensor) -> int:
     """Return a number that grows when something writes to the tensor, except by way of `.data`."""
+    # An inference tensor has no version counter, so writes to it go unnoticed.
     return -1 if tensor.is_inference() else tensor._version
 
 
@@ -722,6 +727,8 @@ def moved_to(
     device: torch.device, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Move the tensors in a forward pass's arguments, exactly as torch's DDP does."""
+    # False means that the copies use no side stream. Each result has one entry, for the one device,
+    # or none if there are no arguments.
     moved_args, moved_kwargs = _to_kwargs(args, kwargs, device, False)
     return (moved_args[0], moved_kwargs[0]) if moved_args else (args, kwargs)
 

@@ -64,6 +64,7 @@ class Expected:
             if self._wires.is_asked(self._operation):
                 # Join the other member's comparison, so that it spreads to all who wait for this
                 # operation. The comparison raises OperationsDiffer on every member.
+                # `exchange` adds 1 to the count, so the comparison gets this operation's number.
                 self._wires.operations = self._operation - 1
                 self._wires.exchange(self._what, ())
 
@@ -83,7 +84,8 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         self._last = ""
 
     def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
-        # Forget the order of operations: all must predict alike, and a new member has no history.
+        """Build the group for a quorum, and return what each member has passed as `said`."""
+        # Forget the order of operations: all must predict alike, and a new member knows no order.
         self._next = {}
         self._last = ""
         return self._inner.configure(membership, said)
@@ -103,7 +105,8 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         """Check that all members are about to issue this operation, and then issue it.
 
         If their operations differ, all members raise OperationsDiffer. Small tensors are sent in
-        the comparison's own messages.
+        the comparison's own messages. `what` names the operation. With None, a large tensor is
+        reduced without a comparison.
 
         The comparison is skipped if this operation followed the previous one last time too, since
         all members remember the same order. A member that deviates from that order starts a
@@ -145,6 +148,7 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
     ) -> tuple[Sequence[int], list[int]]:
         """Do as `least`, and also return every member's `byte`, by rank."""
         minima, content = self._inner.wires.exchange(what, numbers, bytes([byte]))
+        # `content` has this rank's byte first, then that of the rank before it, and so on.
         return minima, [content[(self.rank - rank) % self.size] for rank in range(self.size)]
 
     def allgather(self, tensor: Tensor) -> Tensor:

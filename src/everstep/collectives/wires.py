@@ -127,6 +127,7 @@ class Wires:
             if sock is not None
         }
         poll = select.poll()
+        # A socket that this process has closed has the descriptor -1.
         for fd in ranks.keys() - {-1}:
             poll.register(fd, select.POLLRDHUP)
         return next((ranks[fd] for fd, _ in poll.poll(_LEAVES_WITHIN_MS)), None)
@@ -156,6 +157,8 @@ class Wires:
         expected = {
             _name_of_connection(me, self.rank_behind(k), me.rank, k): k for k in range(self.rounds)
         }
+        # A Gate accepts connections and a Call makes one. Each end proves that it knows the Badge's
+        # secret. The gate admits only callers that give one of the `expected` connection names.
         badge = Badge(secret=me.token + self._own_port.secret, purpose=_PURPOSE)
         gate = Gate(listener, badge, expected.__contains__)
         calls: dict[int, Call] = {}
@@ -237,6 +240,7 @@ class Wires:
             content += more
         lowest_stamp = least[0]
         highest_stamp = -least[1]
+        # All members adopt the highest count, so that their counts agree again after a mismatch.
         self.operations = highest_stamp >> _COUNT_SHIFT
         if lowest_stamp != highest_stamp:
             raise OperationsDiffer(what)

@@ -35,6 +35,8 @@ class WithinGroup:
         self._environ = environ
         self._gloo = GlooProcessGroup(bind_host=host)
         self._nccl: NcclProcessGroup | None = None
+        # This wrapper checks that the ranks issue the same reductions. It sends small tensors over
+        # direct connections, which are quicker for them than Gloo.
         self.on_cpu = ProcessGroupWithVotes(self._gloo)
 
     def connect(self) -> None:
@@ -51,6 +53,7 @@ class WithinGroup:
         """Sum `rows` over all ranks. Rank r gets row r of the sum. Its other rows are undefined."""
         if rows.is_cuda:
             nccl = self._on_gpu(rows)
+            # torch before 2.13 has only the second name. The same holds in `all_gather`.
             start = getattr(nccl, "reduce_scatter_single", None) or nccl._reduce_scatter_base
             return _OnStream(start(rows[self._membership.rank].view(-1), rows.view(-1)))
         # Gloo's own reduce-scatter would be no cheaper: it does an allreduce on a copy.
@@ -63,6 +66,8 @@ class WithinGroup:
             nccl = self._on_gpu(rows)
             start = getattr(nccl, "all_gather_single", None) or nccl._allgather_base
             return _OnStream(start(rows.view(-1), own.view(-1)))
+        # Small rows fit into one exchange over the direct connections. That call blocks, so the
+        # returned Work has already ended.
         if rows.nbytes <= CONTENT_MAX:
             rows.copy_(self.on_cpu.allgather(own))
             return Ended()

@@ -94,6 +94,7 @@ def _name(target: LinkTarget | None) -> Finding:
     """Check the address that this machine's name resolves to, since Gloo and NCCL listen there."""
     name = socket.gethostname()
     try:
+        # Take the IP address from the first result's socket address.
         address = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0]
     except OSError as error:
         remedy = f"add it to /etc/hosts: an address of this machine, then {name}"
@@ -110,6 +111,7 @@ def _name(target: LinkTarget | None) -> Finding:
 
 
 def _open_files() -> Finding:
+    # A negative value is RLIM_INFINITY, which means that there is no limit.
     limit, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = min(hard, FILES_RECOMMENDED) if hard > 0 else FILES_RECOMMENDED
     remedy = f"`ulimit -n {wanted}` before the job: each peer and each data file takes one"

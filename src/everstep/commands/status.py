@@ -78,6 +78,7 @@ def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> s
 
 def _cells_of(group: Mapping[str, Any], at: float) -> tuple[str, ...]:
     """Return the group's cells, in the order of COLUMNS."""
+    # In a job without replica groups, all workers form one group with an empty name.
     name = group["name"] or "all workers"
     in_state_for = span(at - group["since"])
     step = f"{group['step']:,}" if group["step"] is not None else ""
@@ -133,6 +134,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
                 summary["job"],
                 day_and_time(started_at) if started_at else "",
                 summary.get("headline") or summary["state"].upper(),
+                # `step_s_ago` is None if no step of the job is known.
                 f"{summary['step']:,}" if summary["step_s_ago"] is not None else "",
                 f"{100 * summary['goodput']:.1f}%" if has_goodput else "",
                 explanation.exact_span(summary["lost_s"]) if summary.get("wall_s") else "",

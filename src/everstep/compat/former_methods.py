@@ -35,6 +35,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
 
     # ---- a step
 
+    # The decorator also accepts the arguments of release 0.1.0: `(before_step, objection)`.
     @takes_before_step
     def decide(self, objection: str = "", turn: str = BY_SCRIPT) -> StepResult:
         return self._engine.decide(objection, turn)

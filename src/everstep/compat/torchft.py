@@ -115,6 +115,7 @@ class Manager(everstep.train.manager.Manager):
         self.register_state_dict_fn("default", load_state_dict, state_dict)
 
     def start_quorum(self, *_: object, **__: object) -> None:
+        # If the script has reduced tensors but never voted on that step, abort the step first.
         self._engine.skip_open_step()
         self.start_step()
 
@@ -267,6 +268,11 @@ def _check_options(name: str, options: Mapping[str, object]) -> None:
 
 
 def __getattr__(name: str) -> Any:
+    """Raise ImportError with advice for a name that this module lacks.
+
+    For an AttributeError, `from ... import name` would show Python's own message instead. Python
+    itself probes for names such as `__path__`, and needs an AttributeError for those.
+    """
     if name.startswith("__"):
         raise AttributeError(name)
     raise ImportError(

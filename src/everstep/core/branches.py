@@ -9,7 +9,8 @@ record issues ids that exceed even those of a newer, lost record. Each start lea
 ids between the record's newest id and the new epoch. If a member's quorum id lies in a gap, the
 record never knew that quorum, however often the lighthouse has started since.
 
-Members get the gaps in Welcome and send them back in Hello, so the gaps survive a lost journal.
+The lighthouse sends the gaps to each member that connects (in the message Welcome). The member
+sends them back when it connects again (in Hello), so the gaps survive a lost journal.
 """
 
 import msgspec
@@ -19,6 +20,7 @@ from everstep.core.types import QuorumId
 # Only the newest gaps are kept. A start of the lighthouse adds one only if a quorum id was issued
 # since the previous start.
 GAPS_MAX = 64
+# This is higher than any id that a lighthouse issues.
 _LAST_ID = QuorumId(1 << 62, 0)
 
 

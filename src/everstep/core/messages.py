@@ -109,6 +109,7 @@ class MembersChange(msgspec.Struct, frozen=True, array_like=True):
     base: QuorumId | None
     removed: tuple[MemberId, ...]
     added: tuple[Member, ...]
+    # The `host:port` of the store for the quorum's collectives.
     store: str = ""
 
 
@@ -124,7 +125,9 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     report: Report
     # The nonce names the process. It tells two live processes with the same replica_id apart.
     nonce: str
+    # The `host:port` of the store that the member can host for a quorum's collectives.
     store: str = ""
+    # The URL of the server from which joiners fetch the member's state.
     recovery: str = ""
     # The identity of the lighthouse, from the last Welcome. It is "" in a fresh process.
     lighthouse: str = ""
@@ -144,7 +147,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     gone: tuple[MemberId, ...] = ()
     # The file name of the script that the process runs, or "" if that is not known.
     script: str = ""
-    # The gaps in the quorum ids (core/branches.py), from the last Welcome.
+    # The ranges of quorum ids that the lighthouse's record does not cover, from the last Welcome.
     gaps: tuple[Gap, ...] = ()
     # Groups that may hold state: the first few members of the sender's quorum, or of the newest
     # quorum that the sender has heard of.
@@ -210,11 +213,12 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     """The member is alive. It says how far it is, and what its training thread is doing."""
 
     step: int = 0
+    # How far the member is within the step: the number of a `Phase` (core/types.py).
     phase: int = 0
     activity: Activity = Activity.STARTING
     # The seconds since the training thread last made progress.
     activity_s: Seconds = 0.0
-    # The innermost section that the script has open.
+    # The innermost section that the script has open. A section is a named part of its code.
     section: str = ""
     # The number of steps that this process has committed.
     steps: int = 0
@@ -228,6 +232,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     spent: Spent = Spent()
     # The progress of a fetch of live state. It is sent during the fetch, and for a little longer.
     recovery: RecoveryReport | None = None
+    # The seconds since the job's first step, split by what they were spent on.
     job_time: JobTime = JobTime()
     # The age of the newest checkpoint that this member knows of, or 0 if it knows of none.
     saved_s_ago: Seconds = 0.0
@@ -248,6 +253,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     may_overrun: bool = False
     # If the member's newest save has failed: how many seconds ago it began, and the reason.
     failed_save: tuple[Seconds, str] | None = None
+    # The steps that were made by the largest number of groups so far, and the time they took.
     full_pace: FullPace = FullPace()
 
 
@@ -363,7 +369,7 @@ ToLighthouse = Hello | Ready | Adopted | Failed | Diverged | Heartbeat | Drain |
 ToMember = Welcome | Waiting | Proposal | Switch | Notice | Grant | Probe | Refused | Donor
 
 
-# ---- between machines and their shells
+# ---- between state machines and their shells
 
 
 class LinkClosed(msgspec.Struct, frozen=True):

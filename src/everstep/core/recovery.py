@@ -6,7 +6,8 @@ heartbeat is sent when a recovery begins and when it ends.
 
 A *holder* is a member that has the state, and a *donor* is a holder that sends it to a joiner. A
 joiner *runs along* if it takes part in steps while it still fetches the state (member/partial.py).
-Otherwise the whole quorum waits until the transfer is done.
+Otherwise the whole quorum waits until the transfer is done. Except in `merged`, a *rank* is a
+member's position in the quorum.
 """
 
 import enum
@@ -124,6 +125,7 @@ def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holders: int) -> b
     the holders are too few to commit. Nor do they if there is just one holder and a joiner has an
     older state. That state may be the only backup, and running along would overwrite it.
     """
+    # `genesis` is the lineage that a history has before its first committed step.
     begins_history = lineage == genesis(lineage.history, lineage.step)
     are_too_few = holders < max(claim.min_replicas for claim in claims)
     risks_last_spare = holders == 1 and any(claim.has_older_state for claim in claims)

@@ -1,7 +1,8 @@
 """The basic types of the protocol: members, quorums, steps, and the identity of weights.
 
 A *member* is a replica group in the *quorum*, the groups that train together. A *history* is an
-unbroken run of steps, from initial weights or from a checkpoint.
+unbroken run of steps, from initial weights or from a checkpoint. Hello, Ready and Grant are
+messages between a member and the lighthouse (messages.py).
 
 The structs are immutable, and are sent as they are (msgspec, MessagePack). The frequent ones are
 encoded as arrays, so the order of their fields is part of the wire format.
@@ -18,7 +19,8 @@ import msgspec
 
 REPLICA_ID_CHARS_MAX = 128
 JOB_ID_CHARS_MAX = 128
-# An event or a log line names at most this many members. A RESYNC event names all of them.
+# An event or a log line names at most this many members. The exception is a RESYNC event, which
+# gives a reader that has missed events the current state: it names all members.
 NAMES_MAX = 64
 _NATURAL = re.compile(r"(\d+)")
 _encoder = msgspec.msgpack.Encoder()
@@ -118,6 +120,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     has_returned: bool = False
 
 
+# `dict=True` gives each instance the `__dict__` that `cached_property` needs.
 class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
     """The replica groups that train together.
 
@@ -303,6 +306,7 @@ class RefusalCode(str, enum.Enum):
 def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
     """Return a sort key that puts `node2` before `node10`."""
     parts = _NATURAL.split(text)
+    # Each part becomes (is text, number, text), so that a number is never compared with a string.
     return tuple((0, int(part), "") if part.isdecimal() else (1, 0, part) for part in parts if part)
 
 

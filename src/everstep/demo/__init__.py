@@ -193,6 +193,7 @@ def main() -> None:
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     with es.Manager() as manager:
+        # A rank's name has the form GROUP/RANK.
         group = manager.rank_name.partition("/")[0]
         story = Story(
             group, arguments.killed_at, arguments.seed, sys.stderr if arguments.json else sys.stdout
@@ -213,6 +214,7 @@ def train(manager: es.Manager, story: Story) -> dict[str, object]:
         # step, which the others commit all the same.
         if result.ran_along or (result.is_left_out and not losses):
             continue
+        # A result is false if its step did not commit.
         if not result:
             story.seen.steps_lost += 1
             story.say(f"group {story.group} has lost step {result.step + 1}: {result.why}")

@@ -34,6 +34,7 @@ def as_the_lighthouse_saw_it() -> dict[str, object]:
     """Return how the killed group got its state back, and where each group's time went."""
     kinds = {es.EventKind.RECOVERY_ENDED}
     with es.subscribe_events(after="oldest", follow=False, kinds=kinds) as events:
+        # Take the last recovery that has succeeded.
         *_, recovery = (event for event in events if event.outcome == "done")
     return {
         "recovered_bytes": recovery.done_bytes,

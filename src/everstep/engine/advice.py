@@ -62,6 +62,8 @@ class Advice:
         elif self._last_why != SKIPPED:
             # SKIPPED is remembered across commits, since a loop may skip a step in each iteration.
             self._last_why = ""
+        # More groups took part in the step's first reduction than have contributed gradients.
+        # `reduces_itself` says that the script has reduced a tensor of its own in this step.
         has_lost_group = decision.counted_among > decision.participants > 0
         if has_lost_group and self._engine.step_so_far.reduces_itself and self.speaks_of_counts:
             self.speaks_of_counts = False

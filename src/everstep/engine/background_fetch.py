@@ -1,4 +1,4 @@
-"""Runs a fetch of live state on a thread of its own, while the training thread does other work."""
+"""Fetches another group's state on a separate thread, while the training thread does other work."""
 
 import threading
 
@@ -38,6 +38,7 @@ class BackgroundFetch:
         try:
             self.state = self._fetch.run()
         except StepInterrupted:
+            # An interrupted fetch has neither completed nor failed, so both fields stay None.
             return
         except Exception as error:
             # No exception may get lost with this thread. Its owner gets it after `stop`.

@@ -73,12 +73,14 @@ class _Buffer:
     def __init__(self, parameters: Sequence[torch.nn.Parameter], header_numbers: int) -> None:
         parts = [local_part(parameter.detach()) for parameter in parameters]
         numel = sum(part.numel() for part in parts)
+        # The number of elements before the header: the gradients and the marks.
         self._own_numbers = numel + len(parts)
         self._all = torch.zeros(
             self._own_numbers + header_numbers, dtype=parts[0].dtype, device=parts[0].device
         )
         self._end = 0
         self.gradients = self._all[:numel]
+        # These are the marks.
         self.used = self._all[numel : self._own_numbers]
         self.views: list[torch.Tensor] = []
         offset = 0
@@ -134,8 +136,10 @@ class GradientReduction:
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
         self.release()
+        # The header has one row for each member.
         self._header_numbers = len(quorum.members) * ROW_NUMBERS if self._carries else 0
         self._buffer = self._bucket.take(self._header_numbers)
+        # If this member has put no batch into the step, its gradients must not count.
         if self.header is not None and self.header.is_weightless:
             for parameter in self._bucket.parameters:
                 parameter.grad = None
@@ -182,9 +186,11 @@ class GradientReduction:
         return self.result()
 
     def hand_over(self) -> None:
+        """Copy the final average into the parameters' `.grad`."""
         assert self._buffer is not None
         if self._carries and self.header is not None:
             self.header.read(self._buffer.room)
+        # This factor turns the average over the members into one over all their batches.
         scale = self.header.contributions.scale if self.header is not None else 1.0
         with torch.no_grad():
             self._copy_results(self._buffer)
@@ -199,6 +205,7 @@ class GradientReduction:
         if _are_all_dense(gradients):
             copy_each(gradients, buffer.views)
             return
+        # These are the summed marks. `abs` makes them real if the bucket's dtype is complex.
         counts = buffer.used.abs().tolist()
         for parameter, view, count in zip(
             self._bucket.parameters, buffer.views, counts, strict=True
@@ -271,6 +278,7 @@ def make_buckets(
         size = local_part(parameter.detach()).nbytes
         sizes[index] += size
         left -= size
+    # The label holds a checksum of the sizes and the flags. Only the first bucket gets the label.
     sizes_and_place = [[parameter.numel() for parameter in bucket] for bucket in buckets], *which
     what = f"gradients {zlib.crc32(repr(sizes_and_place).encode()):08x}"
     return [Bucket(members, None if index else what) for index, members in enumerate(buckets)]

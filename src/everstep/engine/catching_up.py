@@ -110,7 +110,12 @@ class _Run:
 
 
 class CatchUp:
-    """Takes the state over for one rank. Only the training thread calls it."""
+    """Takes the state over for one rank. Only the training thread calls it.
+
+    `presence` connects this process to the job, `state` is what the script has registered, and
+    `comparison` knows which tensors are weights. Each fetch writes into a `Pieces`, which receives
+    the chosen chunks, and records which of them were equal and which were fetched.
+    """
 
     def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
         self._presence = presence
@@ -118,6 +123,7 @@ class CatchUp:
         self._comparison = comparison
         self.first_weights = FirstWeights(presence, state, comparison)
         self._run: _Run | None = None
+        # The sweep's fetch that runs during the forward and backward passes of the current step.
         self._pass: tuple[Pieces, BackgroundFetch] | None = None
         # The tensors hold the job's values, perhaps of older steps, so the script may use them.
         self.has_weights = False
@@ -146,9 +152,11 @@ class CatchUp:
 
         def choose(pieces: Pieces) -> Sequence[int]:
             every = range(pieces.chunk_count)
+            # A *bulk* chunk holds only bytes of large tensors, and can be left to the sweeps.
             return every if takes_all else [it for it in every if not pieces.is_bulk(it)]
 
         roles = roles_of(self._comparison)
+        # `spare` is what first_weights.py has fetched for tensors that this rank does not have yet.
         pieces = Pieces(self._state.save(), roles, choose, spare=first_weights.spare)
         presence.log.info("recovering step=%d from=%s", move.lineage.step, donor.name)
         report = RecoveryReport(quorum_id=move.quorum.id, step=move.lineage.step, transport="http")
@@ -211,10 +219,13 @@ class CatchUp:
         assert run.sweep is not None
         sweep = run.sweep
         if pieces.fetched:
+            # A weight and its optimizer state may depend on each other. So `lasting` leaves out the
+            # chunks whose counterparts have not arrived in the same step.
             sweep.fetched.update(map(pieces.name_of, pieces.lasting()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
         self._count(run, pieces)
+        # `fetch.state` is set only if the fetch has completed, which completes the sweep.
         if fetch.state is not None or sweep.idle_steps >= IDLE_STEPS_MAX:
             is_shrinking = 1 < len(sweep.fetched) < SHRINKS_TO * sweep.fetched_before
             goes_on = is_shrinking and fetch.state is not None
@@ -239,14 +250,17 @@ class CatchUp:
             with self._presence.fetching(fetch, begun.quorum_id):
                 theirs = fetch.run()
         except NotLent as error:
+            # The donor could not prepare its state for sending.
             self._step_aside(begun.quorum_id, Setback.NOT_LENT, str(error))
             return
         except (RecoveryFailed, RemoteProtocolError) as error:
             raise PeerLost(f"recovery: {first_line(error)}", begun.donors[begun.rank]) from None
         self._count(run, pieces)
+        # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
-            # A value other than a tensor that was right at the entry, and differs now, is one that
-            # each group keeps for itself. A part that was made later may never have been right.
+            # If a value other than a tensor was right at the entry and differs now, each group
+            # keeps its own, so it is not loaded again. That does not hold if the state was inexact,
+            # if weights were replaced, or for a part that the script has made since the entry.
             all_values_count = not run.was_exact or bool(pieces.repairs)
             unsure = own.keys() if all_values_count else self._state.new_parts
             shared = (name for name in own if name in theirs)
@@ -271,6 +285,8 @@ class CatchUp:
 
     def _judge(self, run: _Run, quorum_id: QuorumId, repairs: Sequence[Repair]) -> None:
         """Decide from the weights that a check has replaced whether this rank may contribute."""
+        # If the state was exact and this rank's optimizer has stepped since, the check tests that
+        # step. Differences within the limit for rounding are then ignored.
         is_test = run.was_exact and run.has_stepped
         real = [it for it in repairs if not is_test or it.roundings > ROUNDINGS_MAX]
         if not real or not self._comparison.expects_equal_weights:
@@ -289,7 +305,7 @@ class CatchUp:
         assert run is not None
         run.has_stepped |= outcome.committed
         if outcome.step < 0:
-            # The other members make steps without this group from now on.
+            # A step of -1 means that this group has lost its state. The others go on without it.
             run.was_exact = False
             self._end(run, RecoveryOutcome.CUT_SHORT)
         elif is_whole:
@@ -363,6 +379,7 @@ def _unproven(proven: set[ChunkName]) -> Callable[[Pieces], Sequence[int]]:
         every = range(pieces.chunk_count)
         if pieces.report.total_bytes <= DIGESTED_AT_ONCE_BYTES:
             return every
+        # `may_have` is the quick test that a chunk's first bytes still equal the donor's.
         return [it for it in every if pieces.name_of(it) not in proven or not pieces.may_have(it)]
 
     return choose
@@ -375,6 +392,7 @@ def _differs(own: object, theirs: object, pieces: Pieces, values_count: bool) ->
     """
     assert isinstance(own, Mapping)
     assert isinstance(theirs, Mapping)
+    # `tree` has the structure and the plain values. `pieces.changed` has addresses of storages.
     tree, tensors = flatten({"": theirs})
     storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
     return bool(storages & pieces.changed) or (values_count and tree != flatten({"": own})[0])

@@ -2,7 +2,8 @@
 
 Each member sends a *digest* (a hash) of the step's part with its vote. If the digests differ, an
 *investigation* compares all weights. To *level* weights or settings is to make them equal, by
-copying one member's to all the others.
+copying one member's to all the others. The *layout* divides the bytes of all parameters into the
+parts (watched.py). Its own digest is equal on members that have the same parameters.
 """
 
 import dataclasses
@@ -162,6 +163,7 @@ class Comparison:
             self._first_step = step
         layout = self._parameters.layout(step)
         if layout.is_on_host:
+            # The second argument seeds the hash, so another layout or step gives another digest.
             return Digest(layout.pieces(step % layout.parts), layout.digest + step).value()
         return self._digest_on_device(step)
 
@@ -195,11 +197,13 @@ class Comparison:
         and nothing has changed here.
         """
         layout = self._parameters.look_again()
+        # For weights on a device, the vote has carried the digest of the previous step.
         compared = step if layout.is_on_host else step - 1
         # The step at which the differing part was last compared. This member may have joined since.
         last_turn = compared - layout.parts
         has_seen_it = self._first_step is not None and last_turn >= self._first_step
         steps = [self._first_step, last_turn if has_seen_it else None, self._levelled_at]
+        # The shift makes the unsigned 64-bit digest fit into an int64.
         own = [layout.digest >> 1, *(_NO_STEP if at is None else at for at in steps)]
         gathered = group.allgather(torch.tensor(own, device="cpu"))
         layouts, first_steps, last_turns, levelled = gathered.T.tolist()
@@ -259,6 +263,7 @@ class Comparison:
             group, [*own, f"{next_} next"], [it.replica_id for it in members]
         )
         by_age = sorted(range(len(rows)), key=lambda rank: members[rank].incarnation)
+        # In a tie, `most_common` returns the row that it saw first, which is the oldest member's.
         ((common, _),) = Counter(rows[rank] for rank in by_age).most_common(1)
         return [rank for rank, row in enumerate(rows) if row != common], what
 
@@ -274,12 +279,14 @@ class Comparison:
                 continue
             flat = values_in_memory(values)
             for piece in torch.split(flat, piece_bytes):
+                # Round the length up to a multiple of 8 bytes, so that it can be viewed as int64.
                 words = piece.new_zeros(len(piece) + -len(piece) % _WORD_BYTES)
                 if group.rank == 0:
                     words[: len(piece)] = piece
                 # This sum is a broadcast from rank 0, since all others contribute zeros.
                 group.allreduce(words.view(torch.int64), ReduceOp.SUM).wait()
                 piece.copy_(words[: len(piece)])
+            # If the tensor's memory has gaps, `flat` is a copy and has to be written back.
             if not is_dense(values):
                 values.detach().copy_(flat.view(values.dtype).view(values.shape))
 

@@ -83,6 +83,7 @@ class _Rows:
         first = self._parameters[0]
         numbers = sum(parameter.numel() for parameter in self._parameters)
         marks = 2 * len(self._parameters)
+        # This division rounds up.
         row_length = -(-(numbers + marks) // ranks)
         flat = torch.zeros(ranks * row_length, dtype=first.dtype, device=first.device)
         self._flat = flat
@@ -90,6 +91,7 @@ class _Rows:
         self._marks = flat[numbers : numbers + marks].view(2, -1)
         self._views = _views_like(self._parameters, flat)
         rows = flat.view(ranks, row_length)
+        # The collectives get this view of the rows, in which a complex number is two real ones.
         self.as_real = torch.view_as_real(rows) if rows.is_complex() else rows
         self._own_row = rows[rank]
         # A dummy parameter whose gradient is this rank's row. Part 2 reduces it like a real one.
@@ -158,6 +160,7 @@ class _Rows:
                     parameter.grad = torch.empty_like(parameter)
                 parameter.grad.copy_(view)
             else:
+                # Only the first dimension is sparse, as in the gradient of an embedding.
                 parameter.grad = view.to_sparse(1) if is_sparse else None
 
 

@@ -111,10 +111,14 @@ class Copies:
 
     def state_replaced(self) -> None:
         """Forget what was compared: the weights have come from a checkpoint or another group."""
+        # None means that the new weights have never been levelled (see `compare`).
         self._comparison.load_state_dict({"levelled_at": None})
 
     def _are_equal(self, what: str, digest: int) -> bool:
+        """Return whether all ranks have the same `digest`, a checksum of weights."""
         with self.siblings.collectives() as group:
+            # `least` is an allreduce with MIN. Over the digest and its negation (`extremes`), it
+            # finds the lowest and the highest digest. With `is_patient` it has no timeout.
             return are_equal(*group.on_cpu.least(what, extremes(digest), is_patient=True))
 
     def _broadcast(self, tensors: Iterable[torch.Tensor]) -> None:

@@ -54,12 +54,14 @@ class DefaultGroupWatch:
         if is_named and self._ranks > 1:
             return
         call = frame.f_code.co_name
+        # Walk up the stack, out of torch's own functions, to the code that wants the collective.
         while frame.f_back is not None and _module_of(frame).startswith(_DISTRIBUTED + _PASS_ON):
             if _module_of(frame) == _DISTRIBUTED[0]:
                 # The outermost function is the one that the script has called.
                 call = frame.f_code.co_name
             frame = frame.f_back
         is_meant = _module_of(frame).partition(".")[0] in _KNOW_BETTER
+        # Functions such as `destroy_process_group` use the default group, but are no collectives.
         if is_meant or call.endswith("process_group") or not self._has_other_groups():
             return
         self.stop()

@@ -63,6 +63,7 @@ from everstep.settings.worker_environment import has_lighthouse
 
 # If the script passes none of these, this process's lighthouse and group come from the launcher.
 PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
+# An average is reduced as a sum, and divided afterwards.
 _REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "max": ReduceOp.MAX}
 # A sentinel for `_first_zero_grad`, set if the script makes a step before its first `zero_grad()`.
 # It equals no line of the script, so no `zero_grad()` of that script ever begins a step.
@@ -143,6 +144,7 @@ class Engine:
         self.modules = WrappedModules()
         self.holdings = Holdings(comparison)
         self.samples = SampleSources()
+        # There is one for each registered optimizer, so an empty list means that there is none.
         self._preparations: list[Callable[[], object]] = []
 
         # These follow the script's loop.
@@ -162,7 +164,8 @@ class Engine:
         # script is about to reach an entrance.
         self._awaits_entrance = False
         # A group that was left out in the middle of an iteration takes no part in the rest of it.
-        # This is how many more steps it sits out at most.
+        # This is how many more steps it sits out at most. The end of the iteration resets it to 0.
+        # STEPS_KEPT, which exceeds the longest iteration that turns.py can detect, is the limit.
         self._steps_to_sit_out = 0
 
         # These say how far the job is.
@@ -365,6 +368,8 @@ class Engine:
 
     def _open_checkpoints(self) -> None:
         if self.live_state.has_checkpointer:
+            # If the workers were started as one world and each holds the whole model, this has the
+            # agent restart them as replica groups.
             self.holdings.ask_for_groups()
         self.live_state.checkpoints.open(*self.group_place())
         self._last_step = self.live_state.checkpoints.newest() or self._last_step
@@ -445,6 +450,8 @@ class Engine:
         self._entrances.step_begins()
         if self.stepper.begin():
             self._main_rank.step_begun(self.presence, self.stepper.drawn_among())
+            # A joiner that was let in during the others' iteration would stay one backward pass
+            # behind them. It leaves the quorum, and enters at another step.
             if self._entrances.declines_entry() and self.runs_along_now:
                 self.stepper.along.step_aside(_BETWEEN_ENTRANCES, Setback.LATE)
         self.live_state.load_late()
@@ -613,7 +620,9 @@ class Engine:
         self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
         self.samples.step_decided(decision, is_skipped=is_skipped)
         self.step_so_far = StepSoFar()
-        # The ranks of a group that runs along take the state over at different speeds.
+        # Compare the weights between this group's ranks. A group that runs along skips that, since
+        # its ranks take the state over at different speeds. `decision.step` already counts this
+        # step, so the step's own number is one less.
         if decision.committed and not decision.ran_along:
             self.holdings.step_committed(decision.step - 1)
         return decision
@@ -641,6 +650,7 @@ class Engine:
         self._entrances.step_made()
         self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
         self._turns.take(turn)
+        # Warn if the script's loop has a fixed start, although this process began after step 0.
         self.own_count.look(self.known_step(), self.presence)
         self.uneven_passes.close(holds_state=not self.runs_along_now)
         self.modules.average()
@@ -671,8 +681,9 @@ class Engine:
         # A script may go on without a sampler after its epochs, and never call `start_step`.
         self.stepper.postpones_checkpoint = False
         if presence.group_size > 1 and self.uneven_passes.may_be_uneven(decision.contributions):
-            # A group that returns may make more passes than the others. Groups of one rank find
-            # that out when it happens, but several ranks could not agree on it then.
+            # Turn `reduce_optional` off, since a group that returns may make more passes than the
+            # others. Groups of one rank find that out when it happens, but several ranks could not
+            # agree on it then.
             self.stepper.makes_optional = False
         self._listeners = decision.listeners
         self._step_made = decision.step
@@ -721,6 +732,10 @@ class Engine:
         return any(id(it) in stepped for module in modules for it in module.parameters())
 
     def _contribution(self, is_of_backward: bool) -> tuple[Contribution, Reduction | None]:
+        """Return what this rank tells the others about the samples that it drew for the step.
+
+        The second value has the details for each source of samples, or is None with fewer than two.
+        """
         drawn, of_sources = self.samples.contribution(is_of_backward=is_of_backward)
         return self.uneven_passes.weighed(drawn), of_sources
 
@@ -839,6 +854,7 @@ class Engine:
             return self._last_step
         with self._presence.changed:
             step = self._presence.replica.step
+        # The step is -1 while this member has no lineage.
         return step if step >= 0 else self._last_step
 
     def num_participants(self) -> int:

@@ -22,6 +22,7 @@ from everstep.core.member.replica import HELD_BACK_MAX
 
 # The next entrance is predicted only if the last iterations, up to this many, were equally long.
 LENGTHS_KEPT = 3
+# At most this many call stacks of `current_step()` are recorded as a loop's condition.
 PLACES_MAX = 16
 # The maximum number of times that a joiner leaves again because it was let in between entrances.
 DECLINES_MAX = 3
@@ -92,6 +93,7 @@ class Entrances:
     def step_begins(self) -> None:
         """Note that the step begins here. A joiner may copy the state now."""
         is_passed = self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_ENTRANCE)
+        # `_lengths` is empty until the script has completed its first iteration.
         self._is_between = bool(self._has_entrance and self._lengths) and not is_passed
 
     def declines_entry(self) -> bool:
@@ -128,6 +130,8 @@ class Entrances:
         if not self._has_entrance or len(set(self._lengths)) != 1:
             return None
         length = self._lengths[0]
+        # Nothing is predicted if this iteration is already longer than the last ones, or if an
+        # iteration has HELD_BACK_MAX steps or more, which is the longest that a joiner waits.
         return length - self._since if self._since <= length < HELD_BACK_MAX else None
 
     def ends_iteration(self) -> bool | None:
@@ -160,6 +164,7 @@ def _place_of_call() -> _Place:
     The innermost line is not enough: a helper may be called from the condition and from elsewhere.
     """
     lines = []
+    # Skip this function and `is_condition`, which calls it from two different lines.
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
         lines.append((frame.f_code, frame.f_lineno))

@@ -1,8 +1,9 @@
 """Splits a validation among the replica groups. It needs no step, and survives a group's death.
 
 The groups that made the last step have equal weights, and are at the same place of the script. Each
-sums the measure over its share of the batches, and exchanges sums with each of the others. Two
-groups exchange their sums through the store of the lower-ranked one.
+sums the script's function `measure` over its share of the batches, and exchanges sums with each of
+the others. Two groups exchange their sums through the *store* of the lower-ranked one, a small
+server that all-gathers bytes (collectives/store.py).
 
 If a group has died or times out, each of the others evaluates that share, too. So they need not
 agree on anything, and nobody waits for ever. All get the same bits, since the shares and the order
@@ -115,6 +116,7 @@ class Evaluation:
     ) -> None:
         """`members` have made the last step. `name` is the same on all of them, and is unique.
 
+        `presence` keeps this process in the job, and holds its state as a member (`replica`).
         `settle` makes this member enter the new quorum after a failure. `copies` connects the ranks
         of this group, if each holds the whole model. `listeners` only receive the result.
         `times_stepped_aside` counts the earlier evaluations in which this process was alone.
@@ -133,6 +135,8 @@ class Evaluation:
         # The first `_shares` of these members have a share each. The rest are the listeners.
         self._members = (*members, *listeners)
         self._shares = len(members)
+        # A member's *number* is its index in `_members`. `_rank` is this member's number, and not
+        # the rank of this process within its group.
         self._rank = self._members.index(self._me)
         # The numbers of the members whose shares did not arrive.
         self._missing: list[int] = []
@@ -209,12 +213,14 @@ class Evaluation:
             return {self._rank: evaluate(self._rank)}
         is_listener = self._rank >= self._shares
         if not is_listener:
+            # Tell the listeners that the evaluation has begun, without waiting for them.
             self._swap("begun", b"", range(self._shares, len(self._members)), 0.0)
         elif not self._await_beginning():
             return self._of_whole_group({})
         # Ranks that each hold a part of the model have no way to agree on a retry.
         may_try_again = self._copies is not None or self._presence.group_size == 1
         shares: dict[int, Share] = {}
+        # `source` is the member that sends its buffers. The loop repeats only if that one fails.
         for source in range(self._shares):
             began_at = time.monotonic()
             has_buffers = self._share_buffers(source, buffers)
@@ -229,10 +235,12 @@ class Evaluation:
                 timeout_s = self._presence.replica.config.collective_timeout_s
             shares = {self._rank: own} | self._exchange(own, timeout_s)
             have_buffers = [it.has_buffers for peer, it in shares.items() if peer < self._shares]
+            # Were all shares evaluated with the same buffers? That always holds for a single share.
             are_alike = len(have_buffers) < 2 or all(have_buffers)
             if are_alike or source in shares or not may_try_again:
                 break
             # The source has died before all had its buffers. The next member takes its place.
+            # The changed name gives the retry its own keys in the stores.
             self._name += "'"
         return self._of_whole_group(shares)
 
@@ -276,7 +284,8 @@ class Evaluation:
             timeout_s = min(timeout_s, LISTENER_PATIENCE_S * 2**self.times_stepped_aside)
         deadline = time.monotonic() + timeout_s
         have_begun = self._swap("begun", b"", range(self._shares), timeout_s)
-        # A meeting also ends early, and without a value, if the member was there first and left.
+        # `_swap` also returns early, and without a value, if the other member has announced the
+        # beginning and disconnected before this one arrived.
         if have_begun or time.monotonic() < deadline:
             return True
         if may_step_aside and self._quorum is not None:
@@ -323,6 +332,7 @@ class Evaluation:
         with contextlib.ExitStack() as stack:
             meetings = {}
             for number in peers:
+                # At least one of the two must have a share: two listeners exchange nothing.
                 has_share = min(number, self._rank) < self._shares
                 if number != self._rank and has_share and not self._is_gone(number):
                     first, second = sorted((number, self._rank))
@@ -355,7 +365,11 @@ class Evaluation:
         return found
 
     def _settle_after_failure(self) -> None:
-        """Enter a new quorum if a step has begun. The awaited member may be blocked until then."""
+        """Enter the new quorum if a failure has come in the middle of a step.
+
+        The member that this one waits for may be blocked until then. `is_settled` is false while
+        this member has not finished entering its quorum.
+        """
         if len(self._members) > 1 and not self._presence.replica.is_settled:
             self._settle()
             self._presence.timekeeper.mark(Activity.WAITING)
@@ -379,6 +393,7 @@ class Evaluation:
         lacking: set[int] = set()
         for value in every:
             lacking.update(msgspec.msgpack.decode(value, type=list[int]))
+        # If the all-gather has failed, `lacking` is empty, and only this rank's own list is known.
         return sorted(lacking or missing)
 
     def _meet(
@@ -430,7 +445,8 @@ class Evaluation:
         """Return whether that member, or this one, has left the quorum."""
         with self._presence.changed:
             replica = self._presence.replica
-            # A drained member keeps its last quorum, while the others have entered a new one.
+            # A member that has left a job which goes on is *drained*. It keeps its last quorum,
+            # while the others have entered a new one.
             is_drained = replica.has_left and replica.others_stay
             quorum = replica.quorum
             return is_drained or quorum is None or not quorum.is_member(self._members[number])

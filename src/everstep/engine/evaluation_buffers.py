@@ -21,7 +21,7 @@ Digests = dict[int, int]
 
 
 class EvaluationBuffers:
-    """The buffers of all registered modules, also those of copies such as an EMA."""
+    """The buffers of all registered modules, including extra models such as an EMA."""
 
     def __init__(self, modules: Mapping[str, torch.nn.Module]) -> None:
         self._buffers: dict[int, torch.Tensor] = {}
@@ -29,6 +29,7 @@ class EvaluationBuffers:
             for place in buffers_of(module):
                 tensor = place.tensor()
                 if tensor is not None and not tensor.is_inference() and not tensor.is_meta:
+                    # Of a DTensor this takes only the shard that this rank holds.
                     values = local_part(tensor.data)
                     text = f"{name} {place.name} {values.shape} {values.dtype}"
                     self._buffers[xxhash.xxh3_64_intdigest(text.encode())] = values
@@ -48,7 +49,10 @@ class EvaluationBuffers:
                 self._buffers[key].copy_(own)
 
     def take_first_ranks(self, copies: Copies) -> None:
-        """Take the buffers of rank 0 of this group. All its ranks call this."""
+        """Overwrite the buffers with those of this group's rank 0, which `copies` broadcasts.
+
+        All ranks of the group call this.
+        """
         self._keep_own(self._buffers)
         copies.share(list(self._buffers.values()))
 
@@ -69,6 +73,7 @@ class EvaluationBuffers:
         for buffer in (self._buffers[key] for key in keys):
             part = bytearray(content[start : start + buffer.nbytes])
             start += buffer.nbytes
+            # `torch.frombuffer` raises if it is given no bytes.
             if part:
                 values = torch.frombuffer(part, dtype=torch.uint8)
                 buffer.copy_(values.view(buffer.dtype).view(buffer.shape))

@@ -39,6 +39,7 @@ def watched(
 
     def look(outcome: RecoveryOutcome = RecoveryOutcome.FETCHING, detail: str = "") -> None:
         seconds = time.monotonic() - began_at
+        # These are the donors that the fetch has stopped using. Another thread may add to them.
         lost = dict(fetch.lost)
         done_bytes = fetch.done_bytes
         report = msgspec.structs.replace(
@@ -52,6 +53,7 @@ def watched(
             donors=tuple(name for url, name in names.items() if url not in lost),
             retries=fetch.retries,
             digest_errors=fetch.digest_errors,
+            # The transport is named only once some donor has sent bytes.
             transport=first.transport if fetch.bytes_from else "",
         )
         show(report)

@@ -109,6 +109,7 @@ class FirstWeights:
         presence = self._presence
         assert isinstance(presence.transport, HttpTransport)
         started_at = time.monotonic()
+        # `pieces` receives the state into our own tensors. The lambda selects all of its chunks.
         pieces = Pieces(
             own,
             roles_of(self._comparison),
@@ -120,6 +121,7 @@ class FirstWeights:
         fetch = BackgroundFetch(presence.transport.read(address, standing_key(presence), pieces))
         fetch.start()
         try:
+            # Wait until the fetch ends, or until the lighthouse no longer names this donor.
             while not fetch.has_ended(ASK_AGAIN_S) and self._ask(otherwise=donor) == donor:
                 pass
         finally:
@@ -139,7 +141,10 @@ class FirstWeights:
         return True
 
     def _ask(self, otherwise: Donor | None = None) -> Donor:
-        """Ask the lighthouse for a donor. After ANSWER_S without an answer, return `otherwise`."""
+        """Ask the lighthouse for a donor. After ANSWER_S without an answer, return `otherwise`.
+
+        A Donor without addresses means that there is nobody to fetch from.
+        """
         presence = self._presence
         replica = presence.replica
         with presence.changed:

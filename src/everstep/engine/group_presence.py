@@ -1,7 +1,11 @@
 """The Presence of the leader and of the followers in a replica group of several ranks.
 
 A Presence connects one process to the job (presence.py). The leader is rank 0 of the group, and the
-other ranks are its followers.
+other ranks are its followers. The *siblings* of a rank are all other ranks of its group. Only the
+leader has a *link*, a connection to the lighthouse.
+
+Each rank has a state machine, `_replica`. `feed` and `_driver` give it events, and carry out what
+it returns. `changed` is the machine's lock, and is notified whenever the machine may have changed.
 
 The group fails as a whole (docs/protocol.md). When a rank ends without leaving, the others at once
 abort their collectives and raise GroupFailed in the script. The leader closes its link, so that the
@@ -111,7 +115,8 @@ class RankPresence(Presence):
             timeout = datetime.timedelta(seconds=ASK_S)
             if group.hosts_store and group.rank == 0:
                 return leaders_store(*group.store, timeout)
-            # Allow a long time to connect: the agent must import torch and query the DNS first.
+            # Allow a long time to connect: the process that hosts the store for the agent must
+            # import torch and query the DNS first.
             patience = datetime.timedelta(seconds=MEET_S)
             store = TCPStore(*group.store, timeout=patience, wait_for_workers=False)
             store.set_timeout(timeout)
@@ -149,6 +154,7 @@ class RankPresence(Presence):
         return (*host_and_port(address), self._key(secret))
 
     def _meet_siblings(self, store: str, key: bytes) -> None:
+        """Set up the exchange among this group's ranks, through the store that the leader hosts."""
         self.siblings = Siblings(
             self,
             store=store,
@@ -216,6 +222,8 @@ class RankPresence(Presence):
             if self._error is not None:
                 return
             self._error = GroupFailed(f"this replica group has failed: {detail}")
+            # `group` is the process group with the other replica groups. `_fetch` is a transfer of
+            # state to this rank, if one is under way.
             self.group.abort(EVERY_QUORUM)
             if self.siblings is not None:
                 self.siblings.abort()
@@ -263,6 +271,8 @@ class LeaderPresence(RankPresence):
                 f"ranks {missing} of this replica group did not come; "
                 f"is WORLD_SIZE={self.group_size}?"
             )
+        # The lighthouse is told the agent's name for each rank ("" without an agent), and the
+        # versions of Everstep that the ranks run.
         workers = (self._worker, *self._channel.workers())
         releases = tuple(sorted({*self._config.releases, *self._channel.releases}))
         self._config = dataclasses.replace(
@@ -284,6 +294,7 @@ class LeaderPresence(RankPresence):
             return self.leader.beginning()
 
     def agree(self, outcome: Outcome) -> Outcome:
+        """Tell the followers how this attempt at a step has ended, and return that outcome."""
         self.run(lambda _: self.leader.end_batch(outcome))
         return outcome
 
@@ -345,6 +356,7 @@ class FollowerPresence(RankPresence):
                 f"the leader (rank 0) of this replica group was not found: {error}"
             ) from error
         self._meet_siblings(*self._leaders_store)
+        # A view is the leader's state, which it sends to the followers on every change.
         if not self._wait_until(lambda: self.follower.has_view, 2 * timeout_s):
             raise GroupFailed("the leader (rank 0) of this replica group never joined the job")
 

@@ -46,8 +46,8 @@ class Contribution:
     batch_size: int = 0
     # The number of batches that its gradients are the sum of. With 0 they do not count.
     weight: int = 1
-    # With a ShardedLoader: how many of its shards have ended, and how many of its draws are from
-    # the second shard.
+    # With a ShardedLoader, a member reads from at most two shards of the data in a step. These say
+    # how many of the two have ended, and how many of its batches are from the second.
     ended: int = 0
     further: int = 0
 
@@ -135,8 +135,11 @@ class Contributions(Mapping[MemberId, Contribution]):
             raise RemoteProtocolError(_NONSENSE)
         limbs = list(map(int, row))
         first = _contribution([limbs[at : at + _LIMBS] for at in range(0, ROW_NUMBERS, _LIMBS)])
+        # The last condition ensures that each slot fits into its lowest limb, the only one that is
+        # set below.
         if first.slot >= shards or first.slots != shards * len(self) or first.slots > _LIMB_MASK:
             return None
+        # Repeat the first row for every member, with a slot that rises by `shards` from row to row.
         alike = row * len(self)
         alike[_SLOT * _LIMBS :: ROW_NUMBERS] = array.array(
             code, range(first.slot, first.slots, shards)
@@ -153,6 +156,7 @@ class Contributions(Mapping[MemberId, Contribution]):
         Every step asks for it, so it uses no tensor operation.
         """
         numbers = memoryview(self._content).cast(_TYPE_CODES[self._dtype])  # type: ignore[call-overload]
+        # Sum the members' weights. A weight is small, so only its lowest limb is read.
         total = sum(numbers[_WEIGHT * _LIMBS :: ROW_NUMBERS])
         if not 0 <= total <= _LIMB_MASK * len(self):
             raise RemoteProtocolError(_NONSENSE)
@@ -183,7 +187,11 @@ def _contribution(columns: list[list[int]]) -> Contribution:
 
 
 class StepHeader:
-    """Sends this member's contribution, and receives everybody's. A Reduction of journal.py."""
+    """Sends this member's contribution, and receives everybody's.
+
+    The methods from `issue` to `release` implement the Reduction protocol, which journal.py
+    describes.
+    """
 
     def __init__(self, own: Contribution, *, is_of_backward: bool = False) -> None:
         self.is_of_backward = is_of_backward
@@ -201,6 +209,7 @@ class StepHeader:
     def write(self, room: torch.Tensor, quorum: Quorum, rank: int) -> None:
         """Write the matrix into `room`, which has ROW_NUMBERS elements for each member."""
         self._members = quorum.member_ids
+        # Begin with all zeros. Type "q" is int64, which takes 8 bytes.
         rows = array.array("q", bytes(8 * ROW_NUMBERS * len(quorum.members)))
         rows[rank * ROW_NUMBERS : (rank + 1) * ROW_NUMBERS] = self._own
         upload(room, torch.frombuffer(rows, dtype=torch.int64))
@@ -240,8 +249,9 @@ class StepHeader:
 def gathered(headers: Sequence[StepHeader]) -> Contributions:
     """Merge the contributions in a step's headers. A header that is not yet reduced adds none.
 
-    A member that has died after a reduction of the script's own, and before its gradients were
-    reduced, has trained on nothing. So only the headers of backward passes count, if there are any.
+    A reduction that the script issues itself may have a header too. A member that has died after
+    such a reduction, and before its gradients were reduced, has trained on nothing. So only the
+    headers of backward passes count, if there are any.
     """
     found = Contributions()
     for header in [it for it in headers if it.is_of_backward] or headers:

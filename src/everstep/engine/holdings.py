@@ -83,6 +83,7 @@ class _Held:
         known = self.holding or self.said
         if known is not None:
             return known is Holding.COPIES
+        # AUTOMATIC means that the agent has chosen the groups, as with `--replica-groups auto`.
         return grouping() is Grouping.AUTOMATIC or not dist.is_initialized()
 
 
@@ -93,7 +94,8 @@ class Holdings:
         """`comparison` compares weights between groups, and knows all modules and optimizers."""
         self._comparison = comparison
         self._held: dict[str, _Held] = {}
-        # None if the group has one rank, or if the Manager is not running.
+        # This makes the ranks' copies equal, and checks that they stay so. It is None if the group
+        # has one rank, or if the Manager is not running.
         self._copies: Copies | None = None
         self._is_one_world = False
         # Whether the modules in doubt are still to be compared (`_compare_in_doubt`).
@@ -280,6 +282,7 @@ def _said(ranks: str | None, module: torch.nn.Module) -> Holding | None:
 
 def _warn_now_and_last(text: str, rank: int) -> None:
     """Log the warning now, and again when the job ends: a line in the first steps scrolls away."""
+    # The agent prints this text when all workers have ended. If it cannot, rank 0 does so at exit.
     is_left_with_agent = agent_notes.leave_last_line(text)
     if rank == 0:
         log.warning("%s", text)

@@ -38,6 +38,8 @@ def parameters_in_order(module: torch.nn.Module) -> list[torch.nn.Parameter]:
     FSDP2 reduces all gradients of a module when the backward pass leaves that module. So the
     outermost module's own gradients come last, even if they belong to an output layer.
     """
+    # Here a unit is the parameters that one FSDP2 module reduces together. The first list takes the
+    # parameters that are outside of all FSDP2 modules.
     units: list[list[torch.nn.Parameter]] = [[]]
     _collect(module, units[0], units)
     return list(dict.fromkeys(parameter for unit in units for parameter in unit))
@@ -91,7 +93,10 @@ def spans_ranks(module: torch.nn.Module) -> bool:
 
 
 def has_parameters_of_each_rank(module: torch.nn.Module) -> bool:
-    """Return whether the module has parameters that DDP is told to ignore, such as experts."""
+    """Return whether the module has parameters that DDP is told to ignore.
+
+    Such parameters may differ between the ranks, as the experts of a mixture of experts do.
+    """
     ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
     return any(name in ignored for name, _ in module.named_parameters())
 

@@ -44,8 +44,10 @@ class JobTimes:
         now = time.monotonic()
         if self._stopwatch is not None:
             took_s = now - self._stepped_at[-1] if self._stepped_at else 0.0
+            # `full_pace` measures the speed of the steps made by the most groups seen so far.
             self._stopwatch.full_pace = self._stopwatch.full_pace.after(groups, took_s)
         self._stepped_at.append(now)
+        # `began_at` is 0 until the job's first step has been added.
         if self._time.began_at:
             self._add_up()
         else:

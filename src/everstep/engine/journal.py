@@ -142,6 +142,7 @@ class StepJournal:
 
     def has_given(self, reduction: Reduction) -> bool:
         """Return whether the script has this result, or the reduction's step has been decided."""
+        # Once a step has committed or aborted, `clear` drops its units, so none of them is pending.
         pending = self.units[self.given :]
         return not any(each is reduction for unit in pending for each in unit.reductions)
 

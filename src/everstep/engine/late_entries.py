@@ -17,8 +17,9 @@ class LateEntries:
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
         self._values: dict[str, object] = {}
-        # The names of the entries whose whole submodule is still missing. A missing buffer of an
-        # existing submodule is not listed. It does no harm, since each group has its own buffers.
+        # The names of the entries whose whole submodule is still missing. While there are any, this
+        # module differs from the other groups'. A missing buffer of an existing submodule is not
+        # listed. Its absence does no harm, since each group has its own buffers.
         self.lacking: list[str] = []
 
     @property
@@ -45,6 +46,7 @@ class LateEntries:
         self._values = {}
 
     def _has_owner(self, name: str) -> bool:
+        """Return whether the entry's submodule exists, such as `a.b` for the entry `a.b.weight`."""
         try:
             self._module.get_submodule(name.rpartition(".")[0])
         except AttributeError:

@@ -57,6 +57,7 @@ def roles_of(comparison: Comparison) -> Roles:
 
     for optimizer in comparison.optimizers():
         for parameter in (it for group in optimizer.param_groups for it in group["params"]):
+            # The numbers only set the order in which tensors are sent, so gaps do no harm.
             number = len(roles)
             note(parameter, Role(number, is_weight=True))
             for kept in optimizer.state.get(parameter, {}).values():
@@ -118,7 +119,11 @@ class Lender:
             self._transport.withdraw(self._standing_key)
 
     def _lend_to(self, standing: Standing, begun: Beginning, moment: Moment) -> None:
-        """Lend the state if this member is the donor of a partial member at stage `standing`."""
+        """Lend the state if this member is the donor of a partial member at stage `standing`.
+
+        A `Standing` is a partial member's progress, and has nothing to do with the standing loan.
+        `begun.partial` and `begun.donors` map each partial member's rank to its stage and donor.
+        """
         readers = [rank for rank, said in begun.partial.items() if said is standing]
         if self._transport is None or not any(begun.donors[it] == begun.rank for it in readers):
             return

@@ -138,6 +138,7 @@ class LiveState:
         # The recovered state is kept until this group has made a step.
         self._recovered: dict[str, object] = {}
         # These parts have yet to load `_recovered`: they were made or changed after the recovery.
+        # The dict serves as an ordered set.
         self._late: dict[str, None] = {}
         # These parts were registered after the last `load`, and may have their initial values.
         self.new_parts: set[str] = set()
@@ -148,7 +149,8 @@ class LiveState:
         self.is_from_checkpoint = False
         # Why the state could not be lent last time. The same reason is not logged again.
         self._refused_for = ""
-        # The entries of the job's state that each wrapped module lacks, by the name of its part.
+        # For each module, by the name of its part: the received values of `state_dict()` entries
+        # that it does not have yet, such as a buffer that its first forward pass registers.
         self.late_entries: dict[str, LateEntries] = {}
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
@@ -164,7 +166,10 @@ class LiveState:
         return any(name not in self._parts for name in self._recovered)
 
     def check_place(self, name: str, load: Load) -> None:
-        """Raise ConfigError if the part `name` now has a load function other than `load`."""
+        """Raise ConfigError if another object has replaced the caller as the part `name`.
+
+        `load` is the load function that the caller has registered.
+        """
         _, registered = self._parts[name]
         if registered != load:
             raise ConfigError(_GIVE_NAMES.format(name))
@@ -266,7 +271,8 @@ class LiveState:
     def end_first_step(self, *, runs_along: bool = False) -> None:
         """Drop the recovered state. Raises ConfigError if the script has not made all its parts.
 
-        A joiner that still copies the state (`runs_along`) gets no error, but more steps for that.
+        A joiner that follows the steps while it still copies the state (`runs_along`) gets no
+        error, because its script has more steps in which to make the parts.
         """
         self.load_late()
         unknown = [name for name in self._recovered if name not in self._parts]

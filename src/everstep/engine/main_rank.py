@@ -2,6 +2,9 @@
 
 The main rank is the one that saves and logs for the whole job. Take the groups that made the latest
 step, in the quorum's order: the main rank is rank 0 of the first of these groups.
+
+A `Presence` keeps this process in the job (presence.py). Its `replica` is this group's protocol
+state, and its `changed` is the lock that guards that state.
 """
 
 from collections.abc import Sequence
@@ -40,7 +43,11 @@ class MainRank:
         self.is_main = first == begun.member and _may_be_main(presence)
 
     def evaluation_ended(self, presence: Presence, is_first_survivor: bool | None) -> None:
-        """Replace a main group that was lost in the evaluation. No step may follow to do that."""
+        """Replace a main group that was lost in the evaluation, since there may be no next step.
+
+        `is_first_survivor` says whether this is the first group that the evaluation did not lose.
+        It is None if this group shared the evaluation with no other, and so cannot know.
+        """
         if is_first_survivor is not None:
             self.is_main = is_first_survivor and _may_be_main(presence)
 
@@ -80,13 +87,15 @@ class MainRank:
             if replica.quorum is None or replica.lineage is None:
                 return None
             if _has_no_step(replica.lineage):
+                # A group is settled once it has passed its quorum's barrier and holds the state.
                 return replica.rank if replica.is_settled else None
             made_it = [it for it in replica.quorum.member_ids if it in self.last_members]
             return made_it.index(replica.member) if replica.member in made_it else None
 
 
 def _may_be_main(presence: Presence) -> bool:
-    # A relieved group is never main: the job has ended, and another has saved the final model.
+    # A group is *relieved* when the older members have finished the job. It is never main, since
+    # one of them has saved the final model.
     return presence.group_rank == 0 and not presence.replica.is_relieved
 
 

@@ -63,6 +63,7 @@ class ModuleBuffers:
 
     def __init__(self, places: Iterable[Place]) -> None:
         self.places = list(places)
+        # `local_part` returns this rank's part of a DTensor, and a plain tensor as it is.
         values = [local_part(getattr(place.owner, place.attribute).data) for place in self.places]
         self._layout = [(value.shape, value.dtype) for value in values]
         self._device = values[0].device if values else torch.device("cpu")
@@ -93,11 +94,13 @@ class ModuleBuffers:
         if spared:
             tensors = {i: it for i, it in tensors.items() if self.places[i].name not in spared}
         if self._device.type == "cpu" and unless_changed_since is None:
+            # On the CPU the flags can be read without a wait, so they select the tensors to write.
             staging = self._stage({})
             staging.words.copy_(staging.words_of(snapshot))
             flags = staging.flags_of(snapshot).tolist()
             tensors = {index: tensor for index, tensor in tensors.items() if flags[index] == 1}
         else:
+            # All of `tensors` are written. Those that must not change get their own values back.
             staging = self._stage(tensors)
             staging.take_over(snapshot, unless_changed_since)
         copy_each(list(tensors.values()), [staging.views[index] for index in tensors])
@@ -151,6 +154,8 @@ class _Staging:
     """A flat tensor that is laid out as a snapshot is, with a view for each tensor."""
 
     def __init__(self, layout: list[tuple[torch.Size, torch.dtype]], device: torch.device) -> None:
+        # The flags come first, one byte for each tensor. Each size is rounded up to the alignment.
+        # `starts` has one more entry than `sizes`, which is the total number of bytes.
         sizes = [len(layout), *(shape.numel() * dtype.itemsize for shape, dtype in layout)]
         starts = [0, *itertools.accumulate(size + -size % _ALIGNMENT for size in sizes)]
         self.flat = torch.zeros(starts[-1] // _WORD_BYTES, dtype=torch.int64, device=device)
@@ -191,6 +196,8 @@ class _Staging:
         """
         is_taken = self.flags_of(snapshot) == 1
         if earlier is not None:
+            # Count the changed words up to the end of each tensor. A tensor is unchanged if its
+            # count equals that of the tensor before it.
             changed_words = (self.words != self.words_of(earlier)).cumsum(0)
             up_to_each = changed_words[self._counts.cumsum(0) - 1]
             is_taken &= up_to_each.diff(prepend=up_to_each.new_zeros(1)) == 0

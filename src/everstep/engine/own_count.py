@@ -62,6 +62,7 @@ class OwnCount:
             if end := _end_of_bare_range(loop):
                 presence.log.warning(_WARNING, file, loop.lineno, step, end, end)
                 presence.replica.counts_by_itself = True
+            # Only the outermost loop that begins after the Manager's start is inspected.
             return
 
 
@@ -105,6 +106,7 @@ def _end_of_bare_range(loop: ast.For | ast.While) -> str:
     for call in ast.walk(loop.iter):
         if isinstance(call, ast.Call) and _name(call.func) in _COUNTERS and call.args:
             begins_at_constant = len(call.args) == 1 or isinstance(call.args[0], ast.Constant)
+            # The end is the only argument of `range(N)`, or the second of `range(start, N, ...)`.
             return ast.unparse(call.args[:2][-1]) if begins_at_constant else ""
     return ""
 

@@ -4,7 +4,9 @@ The monitor runs in the agent's process, and reads this worker's heartbeats and 
 *page* of shared memory (monitor/beats.py). A *section* is a named span of time. The Manager writes
 a heartbeat for each step, and opens a section of its own for each phase in which the script does
 not compute. A *mixed* section may contain any kind of work, so the monitor allows it more time.
-Only the Timekeeper calls this.
+
+`here` is the object that writes this process's page. Only timekeeper.py, which tracks where a
+Manager's time goes, calls this module.
 """
 
 import contextlib
@@ -33,7 +35,8 @@ class Phases:
 
     def __init__(self) -> None:
         self._open = NO_SECTION
-        # These waits for other groups get no learned timeout: the lighthouse finds a stuck group.
+        # The monitor learns a section's timeout from its past durations. `is_judged` turns that off
+        # for these waits for other groups, because the lighthouse finds a stuck group.
         for name in (REDUCTION, VOTE):
             here.describe(name, waits=True, is_judged=True)
         # WAITING also covers the wait for groups that restart, however long that takes.

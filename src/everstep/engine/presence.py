@@ -161,6 +161,7 @@ class Presence:
         self.log = JobLog(log, self._where)
         # The settings allow an empty token on loopback only.
         self.token = settings.token or b""
+        # This file tells the agent about the script's progress, and how the script has ended.
         self.steps_file = StepsFile(settings.steps_file)
 
         # This is the machine's lock. It is notified whenever the machine may have changed.
@@ -217,6 +218,7 @@ class Presence:
         lighthouse = self._settings.lighthouse
         if lighthouse is None:
             self._begin(self._config)
+            # The string is the id of the job's history.
             self.feed(TrainAlone("alone"))
             return
         host = self._host or address_towards(lighthouse)
@@ -234,6 +236,8 @@ class Presence:
         self._client.start()
         try:
             while not self._client.wait_open(self._settings.connect_timeout_s + CONNECT_MARGIN_S):
+                # If the lighthouse has refused our protocol version, the client keeps trying until
+                # an upgrade resolves that, and this loop waits with it.
                 if not self._client.waits_for_upgrade:
                     raise LighthouseUnreachable(
                         f"the link to {lighthouse} neither opened nor failed; is this host stopped?"
@@ -276,7 +280,8 @@ class Presence:
         farewell = None
         with self.changed:
             is_departing = self.replica.is_departing
-        # A drained script may end without an error too, as with `leave_with_script`.
+        # A script whose group was asked to leave may end without an error, as it does with
+        # `Manager.leave_with_script`. That must not count as the end of the training.
         if is_departing:
             self.steps_file.depart()
         elif error is None:
@@ -433,6 +438,7 @@ class Presence:
 
     def _where(self) -> tuple[str, str, int, int]:
         """Return the job, group, rank and step that every log line names."""
+        # The machine's step is -1 until the member knows the job's step. That is shown as 0.
         step = self._replica.step if self._replica is not None else 0
         return (
             self._settings.job_id,
@@ -499,8 +505,9 @@ class Presence:
     def on_message(self, message: ToMember) -> None:
         assert self._driver is not None
         if isinstance(message, Notice) and self.replica.member in message.victims:
-            # A script that spends long in an exception handler inside the Manager's block looks
-            # stuck. If the exception is recorded, the agent gives the script time to clean up.
+            # The lighthouse is evicting this member, perhaps because it looks stuck. So does a
+            # script that spends long in an exception handler inside the Manager's block. If the
+            # exception is recorded, the agent gives the script time to clean up.
             error = handled_error()
             write_error(error, error.__traceback__ if error is not None else None)
         self._driver.receive(message)
@@ -555,6 +562,7 @@ def _end_script(reason: str) -> None:
     if fail_function(reason):
         # The script runs in a restartable function, which is ended and called again instead.
         return
+    # A script that is handling an exception may only be cleaning up, so it gets more time.
     cleans_up = handled_error() is not None
     ending = threading.Timer(CLEAN_S if cleans_up else EXIT_STUCK_S, os._exit, (ExitCode.STUCK,))
     ending.daemon = True

@@ -13,9 +13,10 @@ SAY_AFTER_S = 30.0
 class RankExchange:
     """Gathers values among the ranks of this group, also while the group is entering a quorum.
 
-    Gathering at that time could deadlock in general (siblings.py). It is safe while the job resumes
-    from a checkpoint: no rank gets into the quorum before all ranks have read their checkpoint, and
-    a waiting rank gives up if the group is evicted.
+    In general that could deadlock: one rank would wait here, while another waits for it to enter
+    the quorum. It is safe while the job resumes from a checkpoint: no rank gets into the quorum
+    before all ranks have read their checkpoint, and a waiting rank gives up if the group is
+    evicted.
     """
 
     def __init__(self, presence: Presence) -> None:
@@ -28,6 +29,7 @@ class RankExchange:
         StepInterrupted if the group is evicted meanwhile.
         """
         presence = self._presence
+        # The siblings are the group's other ranks. A group of one rank has none.
         if presence.siblings is None:
             return [value]
         began_at = time.monotonic()
@@ -36,6 +38,7 @@ class RankExchange:
         has_said = False
 
         def meanwhile() -> None:
+            """Give up or warn if it is time to. `gather` calls this periodically while it waits."""
             nonlocal has_said
             with presence.changed:
                 if presence.replica.has_left:

@@ -8,6 +8,10 @@ from a checkpoint, and a *founder* is a group with whose state a history begins.
 The *machine* (the state machine in core/member/replica.py) decides what is due, and the Stepper
 then calls `Recovery`. The state itself is in live_state.py, and the transport
 (recovery/transport.py) moves its bytes.
+
+A `Presence` keeps this process in the job. `presence.replica` is the machine, `presence.changed` is
+its lock and condition, and `presence.feed` gives it an event. `presence.group` is the process
+group, and not the replica group.
 """
 
 import contextlib
@@ -99,6 +103,7 @@ def _check_alike(claims: Sequence[RankClaim], rank: int) -> None:
 
     The reference is the first member that holds the state.
     """
+    # A member without state claims no lineage.
     first = next((claim for claim in claims if claim.claim.lineage is not None), claims[0])
     if claims[rank].group_size != first.group_size:
         raise ConfigError(
@@ -177,6 +182,8 @@ class Recovery:
         be had, and ConfigError if the checkpoint does not fit this script.
         """
         evictions = self._presence.replica.evictions
+        # Before this group joined, it may have fetched weights from the running job straight into
+        # its tensors (first_weights.py).
         self._is_torn |= self.catch_up.first_weights.has_written
         if self._holds_state_after != evictions:
             self._read_step = None
@@ -206,6 +213,7 @@ class Recovery:
         self.catch_up.took_over()
 
     def _read_checkpoint(self, lineage: Lineage) -> None:
+        # A checkpoint must exist if the history begins at another step than the script's own state.
         is_expected = lineage.step != self._own_step
         read = self.checkpoints.begin_history(lineage, self._state.save, is_expected=is_expected)
         if read is not None:
@@ -229,6 +237,7 @@ class Recovery:
             # During a failure round the member is *frozen*: it has reported its step to the
             # lighthouse, and that step must not change until the round has ended.
             if not presence.replica.is_frozen and presence.replica.lineage == lineage:
+                # Repeating this event tells the machine the step of the checkpoint that was read.
                 presence.feed(ReadyToJoin(step))
         return False
 
@@ -286,6 +295,8 @@ class Recovery:
         ]
         if all(each.warms_up for each in claims):
             group.warm_up()
+        # `units` counts the reduction results of this step that a member's script has received. If
+        # the counts differ, `level` gives each member the results that it lacks.
         units = [each.claim.units for each in claims]
         if min(units) < max(units):
             journal.level(group, claim.units, min(units), max(units))
@@ -293,11 +304,13 @@ class Recovery:
         plan = self._await_plan(quorum)
         if plan is not None:
             group.release_previous()
+            # The keys of `source_of` are the ranks of the members that must fetch the state.
             has_joiners = bool(plan.source_of)
             if has_joiners and rank not in plan.source_of:
                 self._lend(plan)
 
     def _tell_checkpoints(self, quorum: Quorum, claims: Sequence[RankClaim]) -> None:
+        """Tell `checkpoints` the job's history, and the checkpoint folder of each group."""
         members = zip(quorum.member_ids, claims, strict=True)
         folders = {member.replica_id: claim.saves_to for member, claim in members}
         for claim in claims:
@@ -377,6 +390,7 @@ class Recovery:
                 presence.log.debug("offering %s snapshot_ms=%.1f", summary, _ms_since(started_at))
                 started_at = time.monotonic()
             with presence.changed:
+                # For the time statistics, the coming wait counts as the machine's next action.
                 presence.timekeeper.book(presence.replica.next_move())
             self._meet()
         if summary:
@@ -391,6 +405,7 @@ class Recovery:
         lineage = plan.lineage
         if joiner in plan.partial:
             return self.lender.snapshot()
+        # `genesis` is the lineage of a history in which no step has been committed yet.
         if lineage == genesis(lineage.history, lineage.step):
             return Snapshot.lend(self._state.save())
         return self._state.lend()
@@ -446,6 +461,7 @@ class Recovery:
 
     def _fetch(self, move: Recover) -> None:
         """Fetch the state from the donors, verify it, and keep it for `_put_in_place`."""
+        # Free the values that were fetched before the join for tensors that did not exist yet.
         self.catch_up.first_weights.spare = {}
         presence = self._presence
         started_at = time.monotonic()

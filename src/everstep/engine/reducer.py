@@ -87,6 +87,7 @@ class Reducer:
         self._fsdp2_parts = fsdp2_parts(module)
         self.buffers = SharedBuffers(engine, module)
         self._stand_ins = StandIns(module)
+        # In the first steps, this warns if all groups seem to train on the same batches.
         self._same_batches = SameBatches(engine.advice.same_batches)
         # A cache of buckets. The key is the `requires_grad` flags of all parameters.
         self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
@@ -101,6 +102,8 @@ class Reducer:
         # The `state_dict` keys that are only in this module, or only in the job's state. The list
         # is filled only if the module has a key that the job's state lacks.
         self.differing: list[str] = []
+        # This keeps the values that a joiner has received for buffers and submodules which its
+        # script has not created yet.
         self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
         # Whether all members have the same weights. If the module is wrapped after the first step,
         # this is False until its first forward pass has broadcast them.
@@ -193,8 +196,11 @@ class Reducer:
                     "module first"
                 )
         if self.differing:
+            # The script may have changed the module since, so have the job's state loaded again.
             self._engine.live_state.load_again(self._name)
         if self._engine.is_between_steps and not torch.compiler.is_compiling():
+            # torch.func may have replaced the parameters with stand-ins. Beginning a step may send,
+            # load or save the state, so the real parameters are put back for that time.
             with self._stand_ins.set_aside():
                 self._engine.before_forward()
         else:
@@ -257,6 +263,7 @@ class Reducer:
 
     @property
     def _reduces_next_pass(self) -> bool:
+        # `accumulates` is True while `sampler.steps()` has more batches to hand out in this step.
         return self.is_syncing and not self._engine.step_so_far.accumulates
 
     def _find_holding(self) -> None:
@@ -382,6 +389,7 @@ class Reducer:
 
     def _outermost_pass_ended(self) -> None:
         self._ends_noted.clear()
+        # `accumulated` is the number of batches that `sampler.steps()` has handed out in this step.
         if self.passes and self._engine.step_so_far.accumulated:
             raise ConfigError(
                 "the gradients of this step are averaged already: with steps() call backward() "
@@ -392,7 +400,11 @@ class Reducer:
         self._complete()
 
     def _complete(self) -> None:
-        """Wait until every gradient is the average."""
+        """Wait until every gradient is the average.
+
+        If the ranks of this group hold copies, each rank averages one slice of a bucket with the
+        other groups. `send_last` starts that for the last bucket, and `gather` collects the slices.
+        """
         if self._copied_gradients is not None:
             self._copied_gradients.send_last()
         self._engine.complete_reductions()
@@ -417,6 +429,7 @@ class Reducer:
         for stream in here.streams:
             torch.cuda.current_stream(stream.device).wait_stream(stream)
         if here.launched == 0:
+            # Other groups may make fewer backward passes in this step, and must learn of this one.
             self._engine.uneven_passes.pass_begins(self)
         bucket = here.buckets[here.launched]
         if self._copied_gradients is not None:
@@ -433,6 +446,7 @@ class Reducer:
 
 def _is_scripts_own_pass() -> bool:
     """Return False within a recomputation by activation checkpointing, or within torch.func."""
+    # A recomputation runs within a backward pass. Outside of one, the id is negative.
     return backward_pass_id() < 0 and not is_within_transform()
 
 

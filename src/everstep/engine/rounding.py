@@ -6,6 +6,8 @@ rates from 1e-2 to 1e-6. After n steps no element differed by more than
 
     0.84 * eps * sqrt(n) * the largest element of the parameter
 
+where eps is the machine epsilon of the parameter's dtype.
+
 With gradients that were not averaged, float32 weights differed by more than 100 times that bound,
 except where updates are almost too small to change a parameter. In bfloat16, rounding and a missing
 average cause differences of the same size, so the weights alone cannot tell the two apart. But
@@ -55,6 +57,7 @@ def differs_by_rounding(group: ProcessGroupWithVotes, parameter: Tensor, steps: 
 
 def _gradients_agree(group: ProcessGroupWithVotes, gradient: Tensor) -> bool:
     values = local_values(gradient.to_dense() if gradient.is_sparse else gradient)
+    # None means that this rank holds no elements of the gradient.
     if values is None:
         return True
     spread, largest = _spread(group, values)

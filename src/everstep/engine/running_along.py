@@ -43,10 +43,12 @@ class RunningAlong:
         self._recovery = recovery
         self._lender = recovery.lender
         self._catch_up = recovery.catch_up
-        # The current step if its quorum has partial members, and else None.
+        # The current step if its quorum has partial members, and else None. Its `partial` maps the
+        # partial members' ranks to their standings. Its `is_partial` is about this group.
         self._begun: Beginning | None = None
+        # True once `_meet` has been called in this step. It runs at most once per step.
         self._has_met = False
-        # The members' operations have differed since this group began to run along.
+        # True if the members have issued different collectives since this group began to run along.
         self.has_differed = False
 
     @property
@@ -90,20 +92,23 @@ class RunningAlong:
         return self._catch_up.standing if begun.is_partial else Standing.WHOLE
 
     def _meet(self, begun: Beginning) -> None:
+        """Stop this step's copying. Partial members that are CHECKING then check their state."""
         if begun.is_partial:
             self._catch_up.end_pass()
         else:
             self._lender.at_vote(begun)
         if Standing.CHECKING not in begun.partial.values():
             return
-        # A donor whose script is not at the end of the step would never lend its state. This empty
-        # collective detects that case at once, since members compare the names of their operations.
+        # A donor whose script is not at the end of the step would never lend its state. `least`, a
+        # minimum over all members, is called here without numbers. It detects that case at once,
+        # since members compare the names of their collectives.
         self._presence.group.least(END_OF_STEP, ())
         if begun.partial.get(begun.rank) is Standing.CHECKING:
             self._catch_up.check(begun, self._donor_address(begun))
 
     def step_ended(self, outcome: Outcome) -> None:
         """End the step's lending or catching up. Call this before the optimizer steps."""
+        # `is_asked` means that a group that has not joined yet wants to read this group's state.
         self._lender.step_ended(is_asked=outcome.is_asked)
         if self.is_partial:
             with self._presence.changed:
@@ -123,6 +128,9 @@ class RunningAlong:
     def blame(self, operation: str) -> NoReturn:
         """Make a partial member step aside if its next operation differs from its donor's.
 
+        All members call this after they have issued different collectives. `operation` names the
+        one that this member has issued.
+
         Always raises StepInterrupted. A mismatch between whole members is found in the next quorum.
         """
         begun = self._begun
@@ -139,7 +147,8 @@ class RunningAlong:
                 self.step_aside(_ELSEWHERE.format(**place, own=operation, theirs=theirs))
                 raise StepInterrupted("this group steps aside")
         # The partial member that steps aside requests a failure round, which aborts this barrier.
-        # Waiting for that lets the member count its setback, and the round name the true cause.
+        # The others wait here so that it has time to count its setback, and so that the round names
+        # the true cause. `is_patient=False` gives the barrier a timeout.
         group.meet(is_patient=False)
         raise StepInterrupted("the scripts of the replica groups differ")
 

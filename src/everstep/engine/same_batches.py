@@ -50,6 +50,7 @@ class SameBatches:
 def _is_same(own: torch.Tensor, average: torch.Tensor) -> bool:
     if own.shape != average.shape:
         return False
+    # Even the average of equal numbers can differ from them by rounding.
     return torch.allclose(own, average, rtol=8 * torch.finfo(own.dtype).eps, atol=0.0)
 
 
@@ -57,4 +58,5 @@ def _some_of_gradient(parameter: torch.Tensor) -> torch.Tensor:
     # A hook of the script's may have taken the gradient away.
     if parameter.grad is None or parameter.grad.is_sparse:
         return torch.empty(0, device="cpu")
+    # `local_part` returns this rank's shard of a DTensor, or a plain tensor as it is.
     return local_part(parameter.grad.detach()).flatten()[:NUMBERS_OF_A_GRADIENT].clone()

@@ -42,7 +42,10 @@ class Samples(Protocol):
 
 
 class SourceHeaders:
-    """A header for each source, by its name. It is a Reduction of journal.py."""
+    """A header for each source, by its name, and the one reduction that carries them all.
+
+    The protocol `Reduction` in journal.py describes the methods.
+    """
 
     def __init__(self, own: dict[str, Contribution], *, is_of_backward: bool) -> None:
         self.headers = {
@@ -81,6 +84,7 @@ class SampleSources:
         # The number of sources that were made without a name, for each kind, such as "sampler".
         self._unnamed: collections.Counter[str] = collections.Counter()
         # The weight of the batches drawn last. A second optimizer's step uses the same batches.
+        # A *weight* is the number of batches that the gradients sum up. With 0 they do not count.
         self._weight = 1
         # These are the sources' headers in the step at hand.
         self._headers: list[SourceHeaders] = []
@@ -116,7 +120,10 @@ class SampleSources:
         if len(own) < 2:
             return next(iter(own.values()), Contribution()), None
         self._headers.append(SourceHeaders(own, is_of_backward=is_of_backward))
+        # `slots` is the number of parts into which a source has divided the step's samples. It is 0
+        # for a source that has not drawn.
         drawing = [contribution for contribution in own.values() if contribution.slots]
+        # If no source has drawn, a weight of 0 stays 0, and any other becomes 1.
         self._weight = max((it.weight for it in drawing), default=min(self._weight, 1))
         # The combined row needs `digest`, so that the lineage depends on the samples, and `draws`,
         # which the ranks of a group compare.
@@ -137,7 +144,10 @@ class SampleSources:
         return next(filter(None, reasons), "")
 
     def step_decided(self, decision: StepResult, *, is_skipped: bool) -> None:
-        """Tell each source the result. A skipped step's batches count as part of the next step."""
+        """Tell each source the result, unless the script has skipped the update.
+
+        A GradScaler skips updates, for example. Such a step's batches count as part of the next.
+        """
         for name, source in () if is_skipped else self._sources.items():
             if self._headers and decision.committed:
                 own = self._of(name, decision.contributions)

@@ -5,8 +5,9 @@ As under torch's DDP, each group has buffers of its own from one forward pass to
 it is never one that has just rejoined. Its buffers reach the others in two ways:
 
     sent     A forward pass that trains begins with a broadcast of the current buffers.
-    kept     Before each vote the first group's buffers are broadcast once more. The others keep
-             them, for the next forward pass that cannot broadcast.
+    kept     Before the groups vote on whether a step commits, the first group's buffers are
+             broadcast once more. The others keep them, for the next forward pass that cannot
+             broadcast.
 
 A forward pass can broadcast only if all groups are sure to run that pass. This rules out:
 
@@ -146,6 +147,8 @@ class SharedBuffers:
         if not self.are_shared:
             return False
         holds_part = copies is None and self._engine.presence.group_size > 1
+        # The broadcast is an *optional* reduction, one that the step can do without.
+        # `makes_optional` turns False once the groups may ask for those at different points.
         return not holds_part and self._engine.stepper.makes_optional
 
     def _remember(self) -> torch.Tensor | None:
@@ -156,6 +159,8 @@ class SharedBuffers:
         return self._step.before
 
     def _send(self, own: torch.Tensor, copies: Copies | None) -> None:
+        """Broadcast the buffers from rank 0 within this group, and then from the first group."""
+        # Each of the two broadcasts may append a snapshot. The last one is written to the module.
         received: list[torch.Tensor] = []
         if copies is not None:
             own = _of_first_rank(own, copies)
@@ -176,6 +181,7 @@ class SharedBuffers:
                 self._kept.is_taken = True
 
     def _take_kept(self) -> None:
+        # Within the engine's `evaluate`, the module holds the first group's buffers already.
         if self._engine.is_evaluating:
             return
         self._remember()

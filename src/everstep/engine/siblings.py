@@ -34,8 +34,9 @@ if TYPE_CHECKING:
 # and agent, since those detect a hung rank themselves.
 TIMEOUT_MIN_S = 1800.0
 _STORE_TIMEOUT_S = 10.0
+# While `gather` waits, it checks for a failure and calls `meanwhile` at this interval.
 _LOOK_MS = 50
-# After a failed collective, wait this long for the group's channel to report which rank has ended.
+# After a failed collective, wait this long to be told which rank has ended.
 _CAUSE_S = 1.0
 _KEYS = "siblings "
 
@@ -59,11 +60,16 @@ class Siblings:
         timeout_s: float,
         environ: Mapping[str, str],
     ) -> None:
-        """`store` is the address of the leader's store, which admits only clients with `key`."""
+        """`store` is the address of the leader's store, which admits only clients with `key`.
+
+        `presence` keeps this process in the job (presence.py). Its `check()` raises the error that
+        has ended this group's part in the job, if there is one.
+        """
         self.rank = presence.group_rank
         self.size = presence.group_size
         self._presence = presence
         self._membership = Membership(
+            # A Membership needs a quorum id. A constant will do, since the siblings never change.
             quorum_id=QuorumId(0, 1),
             rank=self.rank,
             size=self.size,
@@ -87,10 +93,12 @@ class Siblings:
         key = f"{_KEYS}{name or next(self._gatherings)}"
         me = self._membership
         with self._errors(), self._waiting():
+            # The lambda says that the attempt to connect is never cancelled.
             client = connect_store(
                 host_and_port(me.store), lambda: False, token=me.token, keys=_KEYS
             )
             with contextlib.closing(client):
+                # Send this rank's value. The store replies when it has the values of all ranks.
                 client.bring(key, self.rank, self.size, value, _STORE_TIMEOUT_S)
                 poll = select.poll()
                 poll.register(client.fileno(), select.POLLIN)
@@ -147,6 +155,7 @@ class Siblings:
         except OperationsDiffer as error:
             raise ConfigError(_DO_ALIKE.format(error)) from None
         except StepInterrupted as error:
+            # `check` never returns true. It ends the wait by raising, once the cause is known.
             with self._presence.changed:
                 self._presence.changed.wait_for(self._presence.check, _CAUSE_S)
             raise GroupFailed(f"this replica group has failed: a rank is lost ({error})") from None

@@ -18,6 +18,7 @@ class StandIns:
     """Remembers the parameters that a module had when it was wrapped, and their attribute names."""
 
     def __init__(self, module: torch.nn.Module) -> None:
+        # A table is a submodule's `_parameters` dict. A place is (table, name, parameter).
         tables = map(own_parameters, module.modules())
         self._places = [(table, *entry) for table in tables for entry in table.items()]
 

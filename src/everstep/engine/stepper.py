@@ -3,12 +3,16 @@
 The moves are: settle in a quorum, recover, reduce, vote and compare. `Stepper._drive` is the one
 loop that makes them, and everything here runs on the training thread. This file uses these words:
 
-- The *machine* is the state machine of core/member/replica.py.
+- The *machine* is the state machine of core/member/replica.py. The *presence* (presence.py) owns
+  it, and `presence.changed` is its lock.
+- `presence.group` is the process group that connects this rank with the same rank of the other
+  replica groups. But `presence.group_rank` and `presence.group_size` are about this replica group.
 - A member is *settled* once it has built its quorum's process group and holds the job's state.
 - A *batch* is one attempt at a step, from `begin` to `decide`.
 - A *unit* is a set of reductions whose results the script gets together (journal.py).
 - A *header* is a small matrix in which the members report their samples (header.py).
 - A joiner *runs along*, as a *partial* member, while it still copies the state (running_along.py).
+  The other members are *whole*. `whole_part` returns the process group and quorum of those alone.
 - Rank 0 of a group is its *leader*, and the other ranks are *followers*.
 
 When a member fails, the thread of the link to the lighthouse aborts the collectives, and the
@@ -202,6 +206,7 @@ class Stepper:
             return False
         replica = self._replica
         with self._presence.changed:
+            # `leaves_alone` is set if a process that trains without a lighthouse is asked to leave.
             if self._presence.leaves_alone or (replica.has_left and not replica.has_begun):
                 raise GroupDrained
         if not self.has_begun:
@@ -214,7 +219,7 @@ class Stepper:
         return True
 
     def _get_ready(self) -> None:
-        """Prefetch the weights if needed, and then ask to join. No group waits for the prefetch."""
+        """Fetch a running job's weights if needed, while the others train on. Then ask to join."""
         first_weights = self.recovery.catch_up.first_weights
         first_weights.stop_watching()
         if self.runs_along:
@@ -305,6 +310,7 @@ class Stepper:
         if not is_decided:
             attempt.objection = find_objection()
             attempt.is_at_vote = True
+            # No move ends this call, so it returns only when the batch is decided.
             self._drive(lambda _: False)
         decision = self._close()
         if decision.committed:
@@ -390,6 +396,7 @@ class Stepper:
                 self._presence.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
             case Return():
+                # The group does not rejoin until it reports that its script begins an iteration.
                 self._presence.feed(Returned())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
@@ -413,6 +420,7 @@ class Stepper:
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
                     self._blame(quorum, str(error))
+                # `reporting` catches this, and passes it to the machine.
                 raise
 
     def _give_up_optional(self, quorum: Quorum) -> None:
@@ -421,12 +429,16 @@ class Stepper:
         In that case this raises StepInterrupted, to force a new process group. Some members may
         have begun their operation, and nothing else gets them out of it.
 
-        For a group that runs along, the members give them up only if that lets it join: it differs
-        not just once, as after a warm-up, and not in the script's own reductions.
+        If a group runs along, the members give them up only if that helps it to join. So the group
+        must have differed before, since a warm-up can cause a single difference. And all scripts
+        must have made the same number of reductions of their own.
         """
         is_needed = int(not self._journal.awaits_optional)
         is_repeated = int(not self.along.is_partial or self.along.has_differed)
         numbers = [is_needed, is_repeated, *extremes(self._attempt.own_reductions)]
+        # `least` returns each number's minimum over all members, so a flag stays 1 only if all set
+        # it. `extremes` is a number and its negation, from whose minima `are_equal` sees whether
+        # all members had the same number.
         least = self._presence.group.least("which operations are needed", numbers)
         are_all_needed, is_repeated_for_all, *own_reductions = least
         helps_joiners = is_repeated_for_all and are_equal(*own_reductions)
@@ -444,6 +456,7 @@ class Stepper:
         Raises ConfigError in the group with the odd script, and PeerLost in the others.
         """
         if self.along.has_partial_members(quorum):
+            # This always raises StepInterrupted. A partial member that differs steps aside.
             self.along.blame(operation)
         group = self._presence.group
         odd, what = self._comparison.find_odd(group, quorum.member_ids, operation)
@@ -502,6 +515,8 @@ class Stepper:
         self._timekeeper.wait_for_vote()
         numbers = numbers_of(vote, self._comparison.settings())
         group = self._presence.group
+        # `standing` says how far a group has copied the state. It is sent only if the quorum has
+        # partial members.
         if vote.standing is None:
             ended = result_of(quorum.id, group.least(END_OF_STEP, numbers))
         else:
@@ -535,6 +550,8 @@ class Stepper:
         has_no_majority = finding.verdict is Verdict.NO_MAJORITY
         difference = Difference.NONE
         if finding.verdict is Verdict.ROUNDING or (has_no_majority and self._comparison.levels):
+            # All members take over the weights of the first one. `levels` is the setting that
+            # allows this when nobody can tell whose weights are right.
             self._comparison.level(group)
         elif has_no_majority:
             difference = Difference.NO_MAJORITY
@@ -546,6 +563,7 @@ class Stepper:
         if difference is Difference.NO_MAJORITY:
             # Nobody may leave before all have noted the verdict. A slower member would take that
             # for an ordinary departure, and train on.
+            # This collective serves only as a barrier.
             group.least("that all stop", [0])
 
     def _level_settings(self, quorum: Quorum) -> None:
@@ -559,6 +577,8 @@ class Stepper:
             self._presence.log.warning(_OVERRULED, overruled, members[oldest].replica_id)
 
     def _ballot(self, objection: str, standing: Standing) -> Ballot:
+        """Return this rank's vote, with a record of how the rank has computed the step."""
+        # The needed units are those that are not optional.
         first = self._journal.needed_units[0]
         contributions = self.contributions
         digest = self._journal.made_by()
@@ -612,6 +632,7 @@ class Stepper:
         self._begun = None
         self._attempt = _Attempt()
         self._timekeeper.step_ended()
+        # `outcome.step` is -1 if the group has lost its state.
         return StepResult(
             outcome.committed,
             max(outcome.step, batch.step),

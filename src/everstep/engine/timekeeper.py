@@ -45,7 +45,10 @@ class Timekeeper:
         self._phases.mark(activity)
 
     def book(self, move: Move) -> None:
-        """Charge the coming time to the account for `move`. Call this under the machine's lock."""
+        """Charge the coming time to the account for `move`, such as a reduction or a recovery.
+
+        Call this under `Presence.changed`, the lock of the member's state machine.
+        """
         self._replica.book(move, time.monotonic())
 
     def wait_for_reduction(self) -> None:

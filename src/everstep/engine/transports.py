@@ -72,6 +72,7 @@ class GroupTransport:
     def offer(self, snapshot: Snapshot, transfers: Sequence[Transfer]) -> None:
         self._giving = {pair: thread for pair, thread in self._giving.items() if thread.is_alive()}
         for transfer in transfers:
+            # `transfer.rank` is this member's own rank. Only the first donor serves the joiner.
             if transfer.rank == transfer.donors[0].rank:
                 pair = _Pair(self._place, transfer, DONOR)
                 arguments = pair, snapshot, transfer.joiner.name
@@ -192,6 +193,7 @@ def _send_chunks(pair: _Pair, snapshot: Snapshot) -> None:
 
 
 def _check_lent(snapshot: Snapshot) -> None:
+    """Raise if the donor has revoked the snapshot, which it does before it changes any tensor."""
     if snapshot.is_revoked:
         raise StepInterrupted("withdrawn in the middle")
 
@@ -202,6 +204,7 @@ class GroupFetch:
     def __init__(self, pair: _Pair, donor: str, arrival: Arrival) -> None:
         self._pair = pair
         self._donor = donor
+        # The received state is written into this object, chunk by chunk.
         self._arrival = arrival
         self._is_aborted = False
 
@@ -245,6 +248,7 @@ class GroupFetch:
         coming = deque[tuple[int, bytearray, Work]]()
         for index, does_follow in enumerate(self._pair.receive_now(count)):
             if not does_follow:
+                # The donor has found that this joiner's own copy of the chunk has the right digest.
                 arrival.verified(index)
                 continue
             buffer, work = self._pair.receive(arrival.chunks.size(index) + DIGEST_BYTES)
@@ -261,6 +265,7 @@ class GroupFetch:
         for piece in self._arrival.chunk(index):
             piece[:] = memoryview(buffer)[begin : begin + len(piece)]
             begin += len(piece)
+        # Now `begin` is the chunk's size, and the rest of the buffer is the digest.
         if not self._arrival.landed(index, bytes(buffer[begin:])):
             raise RecoveryFailed(f"chunk {index} from {self._donor} arrived damaged")
         self.report.bytes_from[self._donor] = self.report.bytes_from.get(self._donor, 0) + begin

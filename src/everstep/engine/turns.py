@@ -41,7 +41,8 @@ class Turns:
         self._first = ANY_OPTIMIZER
         # The letters of the last steps, with the oldest one first.
         self._taken = ""
-        # How many steps were made since an iteration began. The start of a process begins one.
+        # Counts the steps from the beginning of the first iteration, and is not reset. An iteration
+        # ends whenever it is a multiple of `_length`.
         self._since = 0
         # How many steps an iteration has, or 0 while that is not known.
         self._length = 0
@@ -59,6 +60,7 @@ class Turns:
         self._since += 1
         self._length = self._find_length()
         if self._length and self._since % self._length == 0:
+            # An iteration seems to end here. Check that it began with the expected letter.
             begins_with = self._taken[-self._length]
             if self._first == ANY_OPTIMIZER:
                 self._first = begins_with
@@ -69,7 +71,8 @@ class Turns:
     def ends_iteration(self) -> bool:
         """Return whether the next step begins an iteration, as far as the steps so far tell."""
         if len(self._taken) == 1:
-            # Many scripts reduce the loss after each step, for their log. One step cannot tell.
+            # Many scripts reduce the loss after each step, for their log. After only one step it is
+            # not known yet whether this script does.
             return False
         known = set(self._taken) - {ANY_OPTIMIZER}
         has_one_optimizer = len(self._letters) < 2 and not known & {BY_SCRIPT, ONLY_REDUCTIONS}

@@ -63,6 +63,7 @@ class Announcement(TensorReduction):
         self._everybody = everybody
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:  # noqa: ARG002
+        # Use the process group of all members, whichever one the caller has passed.
         return super().issue(self._everybody(), quorum)
 
 
@@ -115,6 +116,7 @@ class UnevenPasses:
         """Announce the pass before its first bucket is reduced."""
         if self.are_announced and not self._step.is_closed:
             self._step.own_passes += 1
+            # The count of passes is read only from the last announcement, which `close` makes.
             numbers = self._numbers(own_passes=0)
             numbers[_MODULE] = self._modules().index(module) + 1
             self._announce(numbers, False)
@@ -154,6 +156,7 @@ class UnevenPasses:
         self._make_pass(module, weight=0)
 
     def _level(self, index: int, *, is_source: bool) -> None:
+        """Give all members this module's gradients from the members for which `is_source` holds."""
         module = self._modules()[index]
         if index in self._step.own_gradients:
             own = self._step.own_gradients[index]
@@ -167,7 +170,10 @@ class UnevenPasses:
         self._step.weight = None
 
     def weighed(self, contribution: Contribution) -> Contribution:
-        """Return this member's row of the step header, with the weight of the current pass."""
+        """Return `contribution` with the weight of the current pass.
+
+        A Contribution tells the others which samples this member has put into the step (header.py).
+        """
         if self._step.weight is None:
             return contribution
         return dataclasses.replace(contribution, weight=self._step.weight)

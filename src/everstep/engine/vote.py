@@ -15,7 +15,8 @@ from everstep.engine.comparison import are_equal, extremes
 
 # The vote's name as an operation. Members compare it, and error messages may show it.
 END_OF_STEP = "the end of the step"
-# A quorum's id is sent as one integer: `seq` in this many low bits, and the epoch above them.
+# A quorum's id has an `epoch`, which grows when the lighthouse restarts, and a serial number `seq`.
+# It is sent as one integer: `seq` in this many low bits, and `epoch` above them.
 _SEQ_BITS = 32
 _SEQ_MASK = (1 << _SEQ_BITS) - 1
 
@@ -48,7 +49,10 @@ def numbers_of(vote: VoteCast, settings: int) -> VoteNumbers:
 def result_of(
     quorum_id: QuorumId, minimum: Sequence[int], standings: Sequence[int] = ()
 ) -> VoteEnded:
-    """Return how the vote has ended, from the minimum of all members' numbers."""
+    """Return how the vote has ended, from the minimum of all members' numbers.
+
+    `standings` is either empty, or says for each member how far it is in taking over the state.
+    """
     least = VoteNumbers._make(minimum)
     are_settings_equal = are_equal(least.settings, least.negated_settings)
     are_weights_equal = are_equal(least.weights, least.negated_weights)

@@ -125,17 +125,21 @@ class Layout:
 
     A step compares the part `step % parts`. The layout depends only on names, shapes, dtypes and
     strides, so members that run the same script have the same one.
+
+    `host` is the type of device whose memory is read directly, normally "cpu".
     """
 
     def __init__(self, watched: Sequence[Watched], parts_max: int, host: str) -> None:
         self.watched = tuple(watched)
-        # These texts and their digest are equal on members that compare the same parts.
+        # These texts and their digest are equal on members that compare the same parts. `within` is
+        # comparison.py's name for `parts_max`: all weights are compared within that many steps.
         self.texts = (f"within={parts_max}", *map(str, watched))
         self.digest = xxhash.xxh3_64_intdigest("\n".join(self.texts).encode())
         self._values = [local_values(each.parameter) for each in watched]
         sizes = [values.nbytes if values is not None else 0 for values in self._values]
         # Each parameter's bytes begin at its offset in this list. The last entry is the total.
         self._begins = list(accumulate(sizes, initial=0))
+        # This is the number of parts if each had only PART_BYTES_MIN bytes, rounded up.
         smallest_parts = (self._begins[-1] + PART_BYTES_MIN - 1) // PART_BYTES_MIN
         self.parts = max(1, min(parts_max, smallest_parts))
         # These parameters have no values on this rank now, but may get some later.
@@ -352,6 +356,7 @@ class Digest:
         while self._under_way:
             number = self._under_way.pop(0).read()
             self._host.update(number.to_bytes(8, "little", signed=True))
+        # The digest must stay below 2**62, which comparison.py uses to say "no digest".
         return self._host.intdigest() >> 2
 
 
@@ -419,6 +424,7 @@ def _weights(device: torch.device) -> Tensor:
     """Return pseudo-random odd numbers, one for each row of a batch, the same on every member."""
     count = BATCH_BYTES // (_COLUMNS * _WORD_BYTES)
     digests = (xxhash.xxh3_64_intdigest(number.to_bytes(4, "little")) for number in range(count))
+    # The shift makes an unsigned 64-bit digest fit into an int64, and `| 1` makes it odd.
     return torch.tensor(
         [(digest >> 1) | 1 for digest in digests], dtype=torch.int64, device="cpu"
     ).to(device)

@@ -58,6 +58,7 @@ def _neutral(op: ReduceOp, dtype: torch.dtype) -> float:
     if op is ReduceOp.SUM:
         return 0
     if dtype is torch.bool:
+        # True is neutral for a MIN, and False for a MAX.
         return op is ReduceOp.MIN
     if dtype.is_floating_point:
         return torch.inf if op is ReduceOp.MIN else -torch.inf

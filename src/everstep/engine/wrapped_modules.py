@@ -1,7 +1,7 @@
 """Keeps track of the modules that a script has wrapped in es.DistributedDataParallel.
 
 It also checks that optimizers update only weights whose gradients are averaged over the groups, and
-only after the groups have agreed on the step.
+only after the groups have agreed on the step. They do that in a *vote* at the end of each step.
 """
 
 from collections.abc import Iterable, Iterator
@@ -102,7 +102,9 @@ class WrappedModules:
     def refuse_early_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise ConfigError if this optimizer, which is about to step, trains a wrapped module.
 
-        An optimizer that makes inner steps, as in Reptile, is allowed (`_is_inner`).
+        The engine calls this for a step that comes before the vote. Only the optimizer's first
+        parameter is checked. An optimizer that makes inner steps, as in the meta-learning method
+        Reptile, is allowed (`_is_inner`).
         """
         first = next(_parameters_of(optimizer), None)
         if first is None or not self.averages(first) or self._is_inner(optimizer, first):
@@ -117,6 +119,7 @@ class WrappedModules:
     def _is_inner(self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:
         """Return whether `optimizer` makes inner steps on weights that an es.Optimizer steps."""
         outer = self._optimizers.values()
+        # The id is -1 outside of a backward pass. A step within one is never an inner step.
         if backward_pass_id() >= 0 or any(it is optimizer for it in outer):
             return False
         return any(it is parameter for each in outer for it in _parameters_of(each))

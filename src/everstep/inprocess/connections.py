@@ -78,6 +78,8 @@ class Connections:
             ends = ends_of(opened)
             if ends is not None and ends.is_listening and opened.inode not in self._knocked_inodes:
                 self._knocked_inodes.add(opened.inode)
+                # There is no connection to sever yet. So connect to our own listener as each rank,
+                # and disconnect. Gloo then concludes that those peers have died.
                 knock(ends.local, range(self.world_size))
 
     def cut_all_new(self) -> None:

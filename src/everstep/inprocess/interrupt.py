@@ -156,10 +156,10 @@ class Interrupter:
     # ---- asking for the function's end
 
     def renew(self) -> None:
-        """Forget why the last attempt ended, so that the reason does not end the next one.
+        """Forget why the last call ended, so that the reason does not end the next one.
 
         Call this on the thread that receives the restart server's messages (meeting.py). That
-        thread also calls `interrupt`, so the two calls happen in the order of the messages.
+        thread also runs `interrupt`, so the two methods run in the order of the messages.
         """
         with self._changed:
             self._end_reason = ""
@@ -191,7 +191,8 @@ class Interrupter:
 
         If the function was told to end, this raises Interrupted, even if the function caught it.
         """
-        # All ranks have left their last call by now.
+        # The connections that were cut may be closed only when no peer sends into them any more.
+        # That is so now, because all ranks have left their last call.
         self.connections.close_severed()
         self._has_called_abort = False
         _let_agent_watch_again()
@@ -251,6 +252,7 @@ class Interrupter:
 
     def finish(self) -> None:
         """End the clean-up, and cancel the deadline that `settle` has set."""
+        # If the agent has asked for the end of this call, that request is now fulfilled.
         here.words[W_ASKED] = 0
         faulthandler.cancel_dump_traceback_later()
         self.connections.forget_cuts()
@@ -341,6 +343,7 @@ class Interrupter:
         # This only simulates the signal, so it interrupts no blocking call. The handler runs as
         # soon as the main thread executes Python code, and records that time in `_alive_at`.
         _thread.interrupt_main(SIGNAL)  # type: ignore[arg-type]  # any number will do
+        # W_BEAT is the time of the last heartbeat, in nanoseconds.
         beat_at = here.words[W_BEAT] / 1e9
         progress_at = beat_at if beat_at > self._begun_at else self._alive_at
         position = self._position()
@@ -410,7 +413,7 @@ def at_early_end(end: Callable[[BaseException], object]) -> None:
 def _is_importing() -> bool:
     """Return whether the function is in the middle of an import.
 
-    A package that is left half imported would fail in every later attempt. Imports can come late:
+    A package that is left half imported would fail in every later call. Imports can come late:
     torch imports its compiler only when the first optimizer is made, for example.
     """
     frame: FrameType | None = sys._getframe()

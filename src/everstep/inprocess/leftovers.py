@@ -1,4 +1,4 @@
-"""Frees what a failed attempt of a restartable function has left in its process."""
+"""Frees what a failed call of a restartable function has left in its process."""
 
 import gc
 import threading
@@ -30,9 +30,9 @@ def collect_garbage() -> None:
     objects that survive are frozen (`gc.freeze`), and later collections leave them out.
 
     Nothing is frozen if any surviving object refers to a tensor. That object and its tensor may
-    become garbage in the next attempt, and must be collected then. A model that was made before the
-    restartable function was called does not prevent freezing, although it refers to its gradients:
-    that model is frozen already, so the search for referrers does not see it.
+    become garbage in the next call of the restartable function, and must be collected then. A model
+    that was made before the first call does not prevent freezing, although it refers to its
+    gradients: that model is frozen already, so the search for referrers does not see it.
     """
     gc.collect()
     if len(gc.get_objects()) > OBJECTS_MAX:

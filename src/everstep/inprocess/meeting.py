@@ -102,8 +102,9 @@ Meeting = OneRank | Link
 def meet(group: GroupSettings, terms: Terms, hear: Hear) -> tuple[Meeting, object]:
     """Connect this rank to the server, which rank 0 starts.
 
-    Return the connection, and the launcher's store, which the caller must keep until the first
-    attempt begins. Raise OSError or one of torch's errors if ranks do not come in time.
+    Return the connection, and the launcher's store, through which the ranks find the server. The
+    caller must keep a reference to that store until the function's first run begins. Raise OSError
+    or one of torch's errors if ranks do not come in time.
     """
     if group.size == 1:
         return OneRank(hear), None
@@ -119,9 +120,13 @@ def meet(group: GroupSettings, terms: Terms, hear: Hear) -> tuple[Meeting, objec
         store.set(key, json.dumps(_start_server(address, terms)))
     port, nonce = json.loads(store.get(key))
     badge = Badge(secret=_secret(nonce), purpose=PURPOSE, about=str(group.rank).encode())
+    # This connects to the server, and waits until both ends have proved that they know the secret.
     sock = complete(Call((address, port), badge), deadline)
     sock.setblocking(True)
+    # Set TCP_NODELAY, and the options that detect a dead connection.
     tune(sock)
+    # On the server's host, other ranks reach this one at the server's address. Elsewhere they use
+    # the local address of this connection.
     own_host = sock.getsockname()[0]
     is_on_servers_host = own_host == sock.getpeername()[0]
     return Link(sock, address if is_on_servers_host else own_host, hear), store
@@ -147,6 +152,7 @@ def _start_server(address: str, terms: Terms) -> tuple[int, str]:
         assert server.stdin is not None
         with server.stdin as stdin:
             stdin.write(msgspec.json.encode((terms, _secret(nonce).hex())))
+        # `poll` reaps the earlier servers that have exited.
         _servers[:] = [server, *(old for old in _servers if old.poll() is None)]
         return listener.getsockname()[1], nonce
 
@@ -181,6 +187,7 @@ class _Server:
     """
 
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
+        # The gate admits only callers that know the secret, and whose `about` is a number.
         gate = Gate(listener, Badge(secret=bytes.fromhex(secret), purpose=PURPOSE), bytes.isdigit)
         self._server = FrameServer(gate, self, _from_rank, FRAME_BYTES_MAX)
         self._calls = Calls(terms, time.monotonic())
@@ -197,6 +204,7 @@ class _Server:
             self._server.poll(wait_s)
             now = time.monotonic()
             self._send(self._calls.tick(now))
+            # Drop the ranks that have not left the restartable function in time.
             for rank in self._calls.late(now):
                 self._disconnect(rank)
 
@@ -206,6 +214,7 @@ class _Server:
         self._disconnect(rank)
         tune(connection.sock)
         self._ranks[rank] = connection
+        # From now on, the server ends as soon as no rank is connected.
         self._first_rank_by = 0.0
 
     def on_message(self, connection: Connection, message: FromRank) -> None:

@@ -5,6 +5,9 @@ No process is restarted. The idea comes from `inprocess.Wrapper` in NVIDIA's res
 In this folder an *attempt* is one call of the function on all ranks. A small server (meeting.py)
 makes the ranks begin and end each attempt together, by the rules in core/restarts/calls.py.
 interrupt.py ends a running function.
+
+Each rank sends the server `Ready`, gets `Begin`, calls the function, and sends `Finished` or
+`Failed`. The server sends `End` to end a failed attempt, and `Over` when no attempt will follow.
 """
 
 import contextlib
@@ -60,7 +63,8 @@ _Message = TypeVar("_Message")
 
 # This is the rank of a process that takes no part in an attempt.
 SPARE = -1
-# Attempt n numbers its process groups from n * GROUPS_MAX on.
+# Attempt n numbers its process groups from n * GROUPS_MAX on. The numbers must not repeat, since an
+# old store may still hold the addresses that were published under them.
 GROUPS_MAX = 1_000_000
 # The server's timeout for ending the function is this much longer than the rank's own timeout. The
 # rank's timeout should expire first, because the rank can report more about the cause.
@@ -226,7 +230,9 @@ class _Run:
             stack.enter_context(self._interrupter)
             self._meeting, self._store = meet(self._group, terms, self._hear)
             stack.enter_context(contextlib.closing(self._meeting))
+            # Each attempt sets RANK and WORLD_SIZE. This restores them at the end.
             stack.enter_context(restored_rank())
+            # This makes a plain `init_process_group()` use the attempt's store.
             stack.enter_context(torch_private.meets_by(self._store_for_process_group))
             # Freeze all existing objects, so that garbage collections between attempts skip them.
             stack.callback(gc.unfreeze)
@@ -348,6 +354,7 @@ class _Run:
                 *store_at, wait_for_workers=False, timeout=timedelta(seconds=CONNECT_S)
             )
             self._store_at = store_at
+        # The interrupter needs these to break off an `init_process_group` that is still waiting.
         self._interrupter.connections.store_port = self._store_at[1]
         self._interrupter.connections.world_size = world_size
         self._store_uses = 0
@@ -377,11 +384,13 @@ class _Run:
     def _clean_up(self) -> None:
         """Free all that the failed attempt left behind, except what the script keeps on purpose."""
         self._ended_at = time.monotonic()
+        # This makes all collectives fail, and sets a deadline: the process ends unless `finish`,
+        # below, is called within `end_timeout_s`.
         self._interrupter.settle()
         callbacks = self._interrupter.early_end_callbacks
         while callbacks:
             callbacks.pop()(self._error or Interrupted("its function has ended"))
-        # Close the monitor's sections that no `with` has closed.
+        # Close this process's sections (`es.section`) that are still open.
         here.end_all()
         groups = torch_private.destroy_process_groups()
         leftovers.clear_frames(self._error)
@@ -424,6 +433,7 @@ class _Run:
     def _hear(self, message: ToRank) -> None:
         """Take a message from the server. This runs on the link's thread."""
         if isinstance(message, Begin):
+            # Forget why the last attempt ended, so that the same reason does not end the new one.
             self._interrupter.renew()
         elif isinstance(message, End | Over) and message.why:
             self._interrupter.interrupt(message.why)
@@ -456,6 +466,7 @@ def _is_worth_a_restart(error: BaseException) -> bool:
 def _answers(store: object) -> bool:
     """Return whether the store still works. The interrupter may have cut its connection."""
     try:
+        # The check of no keys is only a ping. What counts is that it does not raise.
         return isinstance(store, TCPStore) and store.check([]) is not None
     except RuntimeError:  # includes torch's DistNetworkError
         return False

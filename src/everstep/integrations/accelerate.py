@@ -9,7 +9,7 @@
 The Accelerator believes that it trains alone, in one process. This module adds what several groups
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
 group takes over. Only the *first* group saves and logs. That is the lowest-ranked of the groups
-that made the last step.
+that made the last step. Its rank 0 is what accelerate calls the main process.
 """
 
 import contextlib
@@ -60,8 +60,9 @@ def prepare(accelerator: Any, **manager: Any) -> Manager:
 class Accelerated:
     """Replaces the methods of an Accelerator that prepare models and optimizers.
 
-    Each replacement gets the accelerator's original method as `own`, followed by the arguments of
-    the call. Hugging Face's Trainer has an Accelerator too, so huggingface.py also builds on this.
+    `put_before` installs each replacement in place of the accelerator's method of the same name.
+    The replacement gets the original method as `own`, followed by the arguments of the call.
+    Hugging Face's Trainer has an Accelerator too, so huggingface.py also builds on this.
     """
 
     def __init__(self, accelerator: Any, manager: Manager) -> None:
@@ -75,6 +76,7 @@ class Accelerated:
         # this group's ranks by itself. Make it believe that there is only one process.
         self._states = (importlib.import_module("accelerate").PartialState(), accelerator.state)
         for state in self._states:
+            # This is accelerate's `DistributedType.NO`.
             state.distributed_type = type(state.distributed_type)("NO")
             state.num_processes = 1
         put_before(accelerator, self.prepare_model, self.prepare_optimizer, self.no_sync)
@@ -110,9 +112,11 @@ class Accelerated:
             if handler is not None and handler.comm_hook.value != "no":
                 log.warning("comm_hook has no effect: Everstep sends gradients as they are")
             options = {} if handler is None else handler.to_kwargs()
+            # "copies" says that each rank of this group holds the whole model.
             wrapper = DistributedDataParallel(
                 self.manager, model, name=name, ranks="copies", **options
             )
+            # Let a call of the model count as a call of the wrapper, which the script never sees.
             reducer_of(wrapper).is_wrapper_hidden = True
             self._averaged[model] = wrapper
         return model
@@ -142,6 +146,7 @@ class _ReplicaGroup(Accelerated):
         self._loader: _TrainingLoader | None = None
         # The script's call of `init_trackers`, deferred until this group is the first.
         self._open_trackers: Callable[[], object] | None = None
+        # This is the number of processes that train when all groups are there.
         self._set_num_processes(announced_workers(manager))
         put_before(
             accelerator,
@@ -249,7 +254,11 @@ class _ReplicaGroup(Accelerated):
 
 
 class _TrainingLoader(SharedLoader):
-    """The training data, as `accelerator.prepare(...)` returns it to the script."""
+    """The training data, as `accelerator.prepare(...)` returns it to the script.
+
+    The base class provides `_sampler`, which picks this group's samples, and `_batches`, a copy of
+    the script's DataLoader that uses this sampler.
+    """
 
     # accelerate reads this to drop the samples that pad an epoch's last batch. We never pad.
     remainder = 0

@@ -91,6 +91,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._is_done = False
         # This is the trainer's original method, which writes without waiting for other groups.
         self._save = trainer._save_checkpoint
+        # Each of these methods replaces the method of the same name in the first argument.
         put_before(
             trainer,
             self.train,
@@ -127,6 +128,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             resume_from_checkpoint = _newest_checkpoint(self._trainer.args.output_dir)
         if resume_from_checkpoint:
             state = json.loads(Path(resume_from_checkpoint, STATE_FILE).read_text())
+            # A checkpoint that was written without Everstep gives only the epoch as its position.
             self._resume_position = state["stateful_callbacks"].get(
                 SAMPLES, {"epoch": state["epoch"]}
             )
@@ -160,6 +162,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         groups are there.
         """
         epochs, _, examples, samples, batch_size, _, max_steps = own(args, loader)
+        # Multiply by the number of processes that train when all groups are there.
         batch_size *= announced_workers(self.manager)
         if args.max_steps > 0:
             epochs = math.ceil(max_steps * batch_size / len(loader.dataset))
@@ -225,6 +228,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self.saved_at = time.monotonic()
 
         let_first_write(self.manager, self._show_who_is_first, write)
+        # The trainer notes the best checkpoint when it saves, and this process has not saved.
         if not self.is_first and state.best_global_step:
             state.best_model_checkpoint = str(
                 Path(trainer.args.output_dir, f"checkpoint-{state.best_global_step}")
@@ -260,6 +264,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state.epoch = self._loader.epoch
         state.stateful_callbacks[SAMPLES] = self._loader.position()
         state.max_steps = self._max_steps()
+        # Heartbeats carry this to the lighthouse, which displays at which step the job will end.
         engine_of(self.manager).presence.last_step = state.max_steps
         if self.is_first != state.is_world_process_zero:
             self._show_who_is_first(self.is_first)
@@ -364,7 +369,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
 
-        The trainer itself would write nothing then.
+        The trainer itself would write nothing then. `state` is None if other groups go on.
         """
         is_wanted = (
             self._trainer.args.save_strategy != "no"

@@ -1,6 +1,7 @@
 """Offers the names of `nvidia_resiliency_ext.inprocess`, so that a script changes only its import.
 
 `Wrapper` is implemented with `es.restartable`. A hook is any callable that takes the `State`.
+In this file an *attempt* is one call of the wrapped function, which NVIDIA calls an iteration.
 docs/from-torchrun-and-nvidia.md says how each of NVIDIA's arguments is handled.
 """
 
@@ -272,7 +273,7 @@ def _first(count: Callable[[int], int]) -> Callable[[Sequence[int]], Sequence[in
 def _max_active_world_size(
     max_active_world_size: int | None = None, *, most: int | None = None
 ) -> Callable[[Sequence[int]], Sequence[int]]:
-    """Keep at most so many ranks active. `most` is the name that the argument had in 0.2.0."""
+    """Keep at most so many ranks active. `most` is the argument's name in Everstep 0.2.0."""
     limit = most if max_active_world_size is None else max_active_world_size
     return _first(lambda count: count if limit is None else min(count, limit))
 
@@ -290,6 +291,7 @@ finalize = _Hooks(ThreadedFinalize=_ThreadedFinalize)
 health_check = _Hooks(FaultCounter=_FaultCounter)
 abort = completion = terminate = nested_restarter = _Hooks()
 rank_assignment = SimpleNamespace(
+    # A `_Hook` returns its argument, so with these two all ranks stay active and keep their order.
     ActivateAllRanks=_Hook,
     ShiftRanks=_Hook,
     MaxActiveWorldSize=_max_active_world_size,

@@ -112,7 +112,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         return bool(self.global_rank == 0)
 
     def _note_first(self, is_first: bool) -> None:
-        """Tell Lightning whether this process writes and logs.
+        """Tell Lightning whether this process writes and logs: it is global rank 0, or else 1.
 
         A process that loses this role flushes its loggers. One that gains it continues the logs.
         """
@@ -160,6 +160,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             if "global_step" in self._checkpoint:
                 step = self._checkpoint["global_step"]
                 self._manager.load_state_dict({"step": step, "batches_committed": step})
+            # The engine will call `open`, `step_committed` and `end`, as it does on a Checkpointer.
             engine_of(self._manager).set_checkpoints(self)
             self._manager.register_state_dict_fn("trainer", self._load_progress, self._progress)
             self._manager.start()
@@ -169,6 +170,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     def _check_devices(self, manager: Manager) -> None:
         """Raise ConfigError for several devices, unless a process was started for each."""
         count = len(self.parallel_devices)
+        # `announced_ranks` is the size of a replica group. AUTOMATIC means that `everstep run` has
+        # formed the groups itself, and then each process may be a group of its own.
         if (
             count > 1
             and engine_of(manager).announced_ranks == 1
@@ -233,6 +236,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         """Run the module's step, and report its loss to the lighthouse when the Trainer logs."""
         assert self._manager is not None
         assert self._module is not None
+        # Synchronise the module's buffers between the groups, as DDP does before a forward pass.
         with self._accumulating():
             reducer_of(self._module).before_wrapper_is_called()
         # `max_steps` is -1 if the run is limited by epochs instead.
@@ -361,6 +365,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         has_begun_training = any(state["loops"]["epoch_loop.batch_progress"]["total"].values())
         if has_begun_training:
             trainer.fit_loop.load_state_dict(state["loops"])
+        # A logger's version names its run, as in `version_0`. All groups must log to the same one.
         for logger, version in zip(trainer.loggers, state["versions"], strict=True):
             if hasattr(logger, "_version"):
                 logger._version = version

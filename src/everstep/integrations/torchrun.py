@@ -118,6 +118,7 @@ class EverstepRendezvousHandler(RendezvousHandler):
         )
         # The workers use the agents' store too, unless torch's own variable switches that off.
         self._shares_store = environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "0") != "1"
+        # Parse `--local-addr` as a host, if it is given.
         self._local_addr = params.local_addr and addresses.HOST.of(
             params.local_addr, "--local-addr"
         )
@@ -229,7 +230,7 @@ class EverstepRendezvousHandler(RendezvousHandler):
         if not self._is_started:
             self._start()
             self._client.wait_changed(lambda client: client.is_open, self.conf.close_timeout)
-            # If the rendezvous is closed, the lighthouse says so right after its welcome.
+            # If the rendezvous is closed, the lighthouse says so right after it accepts this node.
             self._client.wait_changed(lambda client: client.closed is not None, CLOSED_NEWS_S)
         return self._client.is_open
 
@@ -330,6 +331,7 @@ class AgentStore(TCPStore):
                 self._wait_for(about)
             return operation(*arguments)
         except DistError:
+            # Answers are made up only for the keys through which the ranks are assigned.
             is_numbering = all(key.startswith((ROLE_INFO, ASSIGNED_RANKS)) for key in about)
             if not is_numbering or not self._client.wait_changed(self._is_over, ROUND_OVER_NEWS_S):
                 raise

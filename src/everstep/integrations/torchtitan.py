@@ -120,6 +120,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             )
         backend = "nccl" if torch.cuda.is_available() else "gloo"
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
+        # This is the number of replica groups that the job has when all are there.
         groups = engine_of(manager).announced_groups
         batch = config.training.global_batch_size
         if batch > 0 and batch % groups:
@@ -159,6 +160,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         # These are the last committed step and the last saved one, as the trainer counts steps.
         self._committed_step = 0
         self._saved_step = 0
+        # Everstep will call `newest`, `load`, `step_committed` and `end`, which override methods of
+        # the base class Checkpoints. They count steps as the Manager does.
         engine_of(manager).set_checkpoints(self)
         # A joiner takes over the trainer's counters, too.
         manager.register("trainer", self)
@@ -235,6 +238,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
 
     def _build_profiler(self, config: Any, **arguments: Any) -> Any:
         """Build the trainer's profiler, with a folder of its own for each group."""
+        # `rank_name` has the form GROUP/RANK.
         group = engine_of(self._manager).rank_name.partition("/")[0]
         return config.build(leaf_folder=f"group_{group}", **arguments)
 
@@ -307,6 +311,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
                 global_valid_tokens=self._tokens, **batch
             )
         if is_pipeline and is_last:
+            # All passes of a pipeline ran under `no_sync`, so average their gradients now.
             engine_of(self._manager).end_batches()
         return loss
 
@@ -346,7 +351,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
 
-        The trainer itself would write nothing then.
+        The trainer itself would write nothing then. `state` is None if no last checkpoint is
+        wanted, for example because other groups train on.
         """
         if (
             state is not None

@@ -109,6 +109,7 @@ class SharedLoader:
         self._seed = seed
         self._workers = announced_workers(manager)
         self._epochs = self._sampler.epochs(_ENDLESS_EPOCHS)
+        # This is a DataLoader with the options of `loader`, and with our sampler.
         self._batches = like(loader, self._sampler)
 
     def __iter__(self) -> Iterator[Any]:

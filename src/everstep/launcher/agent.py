@@ -13,6 +13,9 @@ themselves. To *drain* a node is to stop its workers gracefully, without restart
 A *plain world* is a job without replica groups, as under torchrun. It is handled as one group with
 an empty name. A world is *regrouped* when its script asks for replica groups: the workers are
 stopped, and started again as groups (automatic_groups.py).
+
+`settings.said` holds the parsed options of `everstep run`. `settings.meeting` says where the
+lighthouse and the workers' TCPStore are, and whether this node hosts them.
 """
 
 import collections
@@ -132,6 +135,8 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             settings, _link_target(settings, access.url), hosted=lambda: access.hosted
         ).running() as notifier,
     ):
+        # `access.hosted` is the lighthouse that runs in this agent, or may do so after a failover.
+        # It is None if there is no such lighthouse.
         lighthouse = access.url
         settings = dataclasses.replace(settings, meeting=access.meeting)
         why = "--replica-groups auto"
@@ -142,6 +147,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
                 with automatic_groups.leaving_on_signals(settings):
                     lighthouse = url_for_named_groups(settings, lighthouse, access.hosted)
             code = _run_agent(settings, budget, lighthouse, notifier)
+            # A code of None means that the script has asked for replica groups.
             if code is not None:
                 return code
             why = "this script trains copies of one model, so its workers start as with " + why
@@ -376,7 +382,8 @@ class Agent:
                 f"everstep: saved step {saved_step}; the same command goes on from there\n"
             )
         if len(self._signals) > 1:
-            # A shell gives this code to a program that a signal has ended.
+            # The second signal has killed the workers. Return the code that a shell gives to a
+            # program that a signal has ended.
             return 128 + self._signals[-1]
         # One group may have failed for good while another has completed the training. The job then
         # counts as a success, since a user who allows restarts expects failures.
@@ -514,6 +521,7 @@ class Agent:
             case WorkloadAction.ExcludeThisNode:
                 for rendezvous in self._rendezvous.values():
                     rendezvous.report(ExcludeNode(why))
+                # This warns once for the whole node, and so uses only the last group's link.
                 log.warning("%s", rendezvous.left_out(why))
                 self._queue.put(DrainAsked(why))
             case WorkloadAction.ShutdownWorkload:
@@ -664,6 +672,7 @@ class Agent:
             log.info("%s", incident.text)
         if incident.others_train:
             self._queue.put(JobGoesOn())
+        # Unless `ends_with` is 0, the job ends, and every node exits with that code.
         if incident.ends_with:
             for group in self._rendezvous:
                 self._queue.put(Closed.with_code(group, incident.ends_with, incident.text))
@@ -677,6 +686,8 @@ class Agent:
         self._workers[group] = GroupWorkers(self, rendezvous, start, rendezvous.round)
         self._workers[group].steps.on_training = self._warn_if_no_manager
         self._workers[group].start()
+        # The node of rank 0 hosts the workers' store in a separate process. `pid` is 0 if that
+        # process no longer runs.
         if rendezvous.round.rank == 0 and shares_store(self.settings) and not self.stores.pid:
             self._queue.put(RoundOver(group, "the workers' store ended before they began"))
 
@@ -715,6 +726,7 @@ class Agent:
                 first_failure(failures),
                 self.settings.environment.get("TORCHELASTIC_ERROR_FILE", ""),
             )
+        # Omit reasons that repeat why another node or group has ended, unless nothing else is left.
         causes = {
             why: groups
             for why, groups in self._ended_for.items()
@@ -743,6 +755,8 @@ class Agent:
     def _make_rendezvous(self, group: str) -> GroupRendezvous:
         """Return a group's link, not yet started. Its callbacks use the group's latest workers."""
         made = GroupRendezvous(self, group, self._target, self._queue.put)
+        # The lighthouse may have a worker killed that the job went on without (`on_fence`), ask for
+        # the state of a worker's process (`vouch`), or ask for the latest output (`show_logs`).
         made.on_fence = lambda worker: (
             self._workers[group].fence(worker) if group in self._workers else None
         )

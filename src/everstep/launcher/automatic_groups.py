@@ -54,7 +54,10 @@ def group_of_node(world: JobSettings, seat: Seat) -> JobSettings:
 def _as_groups(
     world: JobSettings, groups: tuple[str, ...], *, ranks: int, total: int
 ) -> JobSettings:
+    """Return the settings with which this node runs `groups`, out of `total` groups in the job."""
+    # `said` holds the parsed options of `everstep run`.
     said = world.said
+    # Each group lies within this node, so the settings for a rendezvous of several nodes are reset.
     node = msgspec.structs.replace(
         world.node,
         min_nodes=1,
@@ -82,6 +85,7 @@ def _as_groups(
 
 def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
     """Return the client that asks the lighthouse for this node's seat. It is not started yet."""
+    # The node asks for the seat of its SLURM_PROCID or GROUP_RANK, if it has one.
     preferred = world.node.infrastructure_rank
     if preferred is None and world.meeting.hosts_lighthouse:
         preferred = 0
@@ -99,6 +103,7 @@ def leaving_on_signals(world: JobSettings) -> Iterator[None]:
     def leave(_number: int, _frame: FrameType | None) -> None:
         raise SystemExit(ExitCode.DRAINED)
 
+    # SIGUSR1 announces a shutdown in advance, as with `sbatch --signal=USR1@120`.
     numbers = {*world.said.signals_to_handle, signal.SIGUSR1}
     heeded = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
     before = {number: signal.signal(number, leave) for number in heeded}

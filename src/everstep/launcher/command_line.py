@@ -13,6 +13,7 @@ from everstep.settings import spelling
 from everstep.settings.rendezvous_conf import check_key
 
 HELP_ALL = "--help-all"
+# This command takes the options of `everstep run` too, and so it uses the same parser.
 SHOW = "everstep config show"
 HELP_COLUMN = 26
 HELP_WIDTH_MIN = 60
@@ -89,6 +90,7 @@ class _Parser(argparse.ArgumentParser):
 
         torchrun's options take precedence, so an abbreviation that works there also works here.
         """
+        # Each match begins with its argparse action. Several spellings of one option count once.
         matches = {match[0].dest: match for match in super()._get_option_tuples(option_string)}
         of_torchrun = [
             match
@@ -152,6 +154,7 @@ def _section(title: str, of: str, in_full: bool) -> str:
 def _entry(option: Option, in_full: bool) -> str:
     """Return the help for one option, with its flags on the left and its text on the right."""
     text = option.explained if in_full else option.help
+    # `otherwise` describes the default in words, where the default value does not explain it.
     default = "off" if option.is_switch else option.otherwise or option.default
     if default and "Default:" not in text:
         text += f" Default: {default}."

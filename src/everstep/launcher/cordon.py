@@ -83,6 +83,7 @@ def cordon_if_excluded(settings: JobSettings, target: Callable[[], LinkTarget]) 
     `target` is called after the block, since failover may change the lighthouse's address.
     Raises ConfigError before the block if the option is set, but no usable scheduler is found.
     """
+    # `said` holds the parsed options of `everstep run`.
     if not settings.said.cordon_nodes:
         yield
         return
@@ -125,6 +126,7 @@ def _cordon(node: ScheduledNode, settings: JobSettings, target: LinkTarget) -> N
     if name not in excluded:
         return
     reason = " ".join(f"Everstep job {settings.job_id}: {excluded[name]}".split())
+    # `excluded` is in the order of the exclusions, so this counts the nodes before this one.
     earlier = list(excluded).index(name)
     if earlier >= settings.said.cordon_nodes:
         log.warning(

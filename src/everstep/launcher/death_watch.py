@@ -132,12 +132,14 @@ class WatchedProcess:
     def _wait_for_exit(
         self, on_death: Callable[[float], None], on_exit: Callable[[ExitStatus], None]
     ) -> None:
+        # The first test is cheap, and covers only the main thread. The second covers all threads.
         while not (_is_ending(f"/proc/{self.pid}/stat") and is_dying(self.pid)):
             time.sleep(LOOK_S)
         on_death(time.monotonic())
         # `on_death` is time-critical, so the rest of the process group is killed only after it.
         self._kill_rest()
         with contextlib.suppress(ChildProcessError):
+            # WNOWAIT waits without reaping the worker, so its pid cannot be reused yet.
             os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
         # Until the worker was really dead, it may have started more processes.
         self._kill_rest()
@@ -251,6 +253,7 @@ def oom_kills(path: str | None = None) -> int:
     `path` is the file with the counter. It defaults to the file of this process's memory cgroup.
     """
     try:
+        # If no counter was found, reading the path "" raises OSError, and the result is 0.
         text = Path(path or _own_counter() or "").read_text(encoding="utf-8")
     except OSError:
         return 0

@@ -33,6 +33,7 @@ OTHERS_S = 5.0
 LAST_NODES_S = 300.0
 # How long a node that does not know its own address waits for another node to connect to it.
 FIRST_CONTACT_S = 30.0
+# The polling interval of these waits.
 LOOK_S = 0.02
 
 # A lighthouse that runs in this agent or, under failover, may do so later.
@@ -48,6 +49,7 @@ def with_token(settings: JobSettings) -> JobSettings:
     this machine. With that token, a group that is started by hand can join the user's job here.
     Raises ConfigError.
     """
+    # `meeting` holds the settings that say where the nodes meet, and who hosts the lighthouse.
     meeting = settings.meeting
     if meeting.hosts_lighthouse or meeting.lighthouse_port:
         is_ours = is_loopback(meeting.lighthouse_bind)
@@ -73,6 +75,7 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
         try:
             lighthouse = stack.enter_context(Lighthouse.in_thread(lighthouse_settings(settings)))
         except CannotListen as error:
+            # With `hosts_only_if_free`, this node connects to the process that has the port.
             if not meeting.hosts_only_if_free or meeting.lighthouse is None:
                 raise ConfigError(
                     f"{error.problem}: give another --master-port or --rdzv-endpoint"
@@ -92,6 +95,8 @@ def lighthouse_settings(settings: JobSettings) -> LighthouseSettings:
         port=settings.meeting.lighthouse_port,
         token=settings.token,
         jobs=(settings.job_id,),
+        # If the token is this user's default one, the user's processes on this machine may read
+        # over HTTP without it.
         own_user_reads=settings.token is not None and local_lighthouses.is_own(settings.token),
     )
 
@@ -196,7 +201,9 @@ def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str
     host = urlsplit(url).hostname or ""
     if is_loopback(host) or not _resolves_to_loopback(host):
         return url
+    # `said` holds the parsed options of the command line.
     found = url_for_workers(url, hosted, settings.said.local_addr)
+    # If all groups run on this node, no other node has to reach its workers.
     has_all_groups = settings.replica_groups_total == len(settings.replica_groups)
     if found != url or has_all_groups:
         return found
@@ -217,7 +224,8 @@ def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str
 
 def _resolves_to_loopback(host: str) -> bool:
     try:
+        # `[0][4][0]` is the IP address of the first result.
         return is_loopback(str(socket.getaddrinfo(host, None)[0][4][0]))
     except (OSError, UnicodeError):
-        # The links to the lighthouse report a name that is unknown.
+        # An unknown host name is reported later, by the code that connects to the lighthouse.
         return False

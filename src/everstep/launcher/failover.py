@@ -67,7 +67,10 @@ class Access:
 
     @property
     def meeting(self) -> Meeting:
-        """The settings' Meeting, updated with what this node really hosts (lighthouse, store)."""
+        """Where the lighthouse and the workers' store are, and whether this node hosts them.
+
+        This starts from the settings, and is corrected by what this node really hosts.
+        """
         meeting = dataclasses.replace(
             self._settings.meeting,
             hosts_lighthouse=self.is_at_endpoint,
@@ -98,11 +101,17 @@ class Access:
             self._join(is_wanted=True)
 
     def _join(self, *, is_wanted: bool) -> None:
+        """Find the council, wait for its leader, and set `url`.
+
+        `is_wanted` says whether failover is on. If it is not, the agent stays in the council only
+        if it listens at one of the job's endpoints.
+        """
         settings = self._settings
         with contextlib.ExitStack() as stack:
             port = open_port(settings)
             stack.enter_context(port.listener)
             stays = is_wanted or port.endpoint is not None
+            # This machine may have stored the addresses of the job's nodes in an earlier run.
             known = known_nodes.recall(settings.job_id, settings.meeting.endpoints)
             with leaving_on_signals(settings):
                 config = self._config(port, known, volunteers=stays)
@@ -122,7 +131,9 @@ class Access:
             self.is_at_endpoint = port.endpoint is not None
             self._news = news
             stack.enter_context(embedded.announced(settings, url, is_logged=self.is_at_endpoint))
+            # `kind` is the type of the exception, so `_end` runs only on an exit without one.
             stack.push(lambda kind, *_: self._end(node) if kind is None else None)
+            # The agent stays in the council, so all that was opened here must outlive this block.
             self._stack.enter_context(stack.pop_all())
 
     def _config(self, port: Port, known: KnownNodes, *, volunteers: bool) -> CouncilConfig:
@@ -183,6 +194,9 @@ class Access:
         This is done if that lighthouse has no failover, or if this node belongs to a plain world.
         """
         endpoints = self._settings.meeting.endpoints
+        # `standing` is what this agent knows of the council. `foreign` has the addresses at which
+        # something other than a failover agent of this job answers. `reasons` says, by address,
+        # why the job was not found there.
         if standing.leader is None:
             address = next(endpoint for endpoint in endpoints if endpoint in standing.foreign)
             if self._settings.meeting.failover is Failover.ON:
@@ -194,6 +208,7 @@ class Access:
         self.url = f"http://{address}"
 
     def _end(self, node: FailoverNode) -> None:
+        """If this agent leads, let the others learn of the job's end, and save its web page."""
         if node.leads:
             embedded.see_job_end(node, embedded.target_of(self._settings, node.url))
 
@@ -242,6 +257,7 @@ def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
         if time.monotonic() >= deadline:
             raise _unreachable(settings, why)
         if not has_warned and not standing.council and time.monotonic() >= began_at + SAY_AFTER_S:
+            # The warning is held back until every known address has been tried.
             has_warned = standing.has_searched
             if has_warned:
                 _warn_of_waiting(settings, why, deadline)

@@ -35,6 +35,7 @@ log = logging.getLogger("everstep.launcher")
 def say_which_node_is_needed(settings: JobSettings) -> None:
     """Log whether a job of replica groups depends on one node. Call this when the job starts."""
     meeting = settings.meeting
+    # `endpoints` are the addresses that the command line gives for a lighthouse within an agent.
     if not meeting.endpoints:
         if settings.said.failover and meeting.lighthouse is not None:
             log.info("failover is off, since this job has a lighthouse of its own")
@@ -112,6 +113,7 @@ class CouncilNews:
     def _say_waiting(self, standing: Standing) -> None:
         why = standing.why_nobody_leads
         is_news = standing.without_leader_s >= LEADERLESS_S and why != self._said_of_waiting
+        # `council` is the council's id, or "" while this agent has found none.
         if is_news and standing.council:
             self._said_of_waiting = why
             log.warning("no lighthouse leads: %s", why)

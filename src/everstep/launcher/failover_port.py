@@ -33,14 +33,18 @@ def open_port(settings: JobSettings) -> Port:
     """Listen for the job's other nodes. Raises ConfigError."""
     meeting = settings.meeting
     bind = meeting.lighthouse_bind
+    # First try the endpoints that name this machine, and that this agent may serve.
     for endpoint in meeting.own_endpoints:
         host, number = host_and_port(endpoint)
         try:
+            # `bind` is either a loopback address, or the wildcard address for all interfaces.
             return Port(_listener(host if is_loopback(bind) else bind, number), endpoint)
         except OSError as error:
+            # This is an error only if this node must host the lighthouse.
             if meeting.hosts_lighthouse and not meeting.hosts_only_if_free:
                 raise _cannot_listen(bind, number, error) from error
     hosts = [host_and_port(endpoint)[0] for endpoint in meeting.endpoints]
+    # On an endpoint's machine, leave the usual port to the agent that serves the endpoint.
     if not any(map(is_this_host, hosts)):
         try:
             return Port(_listener(bind, meeting.lighthouse_port), None)
@@ -63,6 +67,7 @@ def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str
     if is_loopback(bound):
         return joined((bound, port.number))
     routes = (_route_to(host_and_port(address)[0], port.listener.family) for address in others)
+    # `--local-addr` takes precedence. Otherwise the first route that is found decides.
     host = settings.said.local_addr or next(filter(None, routes), None)
     if host is not None:
         return joined((host, port.number))

@@ -35,9 +35,13 @@ FORMER_OPTIONS = (NO_TEMPLATE, RANK_ASSIGNMENT)
 
 
 def translated(said: Mapping[str, "Said"]) -> dict[str, "Said"]:
-    """Return the given options, with each old one added under its new name. Raises ConfigError."""
+    """Return the given options, with each old one added under its new name. Raises ConfigError.
+
+    A `Said` is an option's value as the user wrote it, together with where it was written.
+    """
     found = dict(said)
     if no_template := said.get(NO_TEMPLATE.name):
+        # Parse the value only to check it, so that an error names the old option.
         NO_TEMPLATE.kind.of(no_template.value, _named(NO_TEMPLATE, no_template))
         say_outdated(_named(NO_TEMPLATE, no_template), "write --no-standby")
         found.setdefault("no_standby", no_template)
@@ -47,6 +51,7 @@ def translated(said: Mapping[str, "Said"]) -> dict[str, "Said"]:
 
 
 def _with_ranks(conf: "Said | None", assignment: "Said") -> "Said":
+    """Return --rdzv-conf with the value of the old --rank-assignment added as `ranks`."""
     named = _named(RANK_ASSIGNMENT, assignment)
     ranks = str(RANK_ASSIGNMENT.kind.of(assignment.value, named))
     say_outdated(named, f"write --rdzv-conf ranks={ranks}")

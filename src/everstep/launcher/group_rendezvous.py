@@ -61,7 +61,11 @@ Event = RestartEvent | NeededIn
 
 
 class GroupRendezvous(NodeClient):
-    """This node's link to the rendezvous of one group. Its thread calls `tell` with each event."""
+    """This node's link to the rendezvous of one group. Its thread calls `tell` with each event.
+
+    The base class (link/node.py) has the connection to the lighthouse, the protocol's state machine
+    `_machine`, and the condition `_changed`, whose lock guards that machine.
+    """
 
     # The latest round. It is set before the agent gets the round's Joined event.
     round: RoundInfo
@@ -72,8 +76,10 @@ class GroupRendezvous(NodeClient):
         spec = msgspec.structs.replace(
             agent.settings.node,
             nonce=secrets.token_hex(8),
+            # This describes the script and the command with which this node runs the group.
             launched=launched(agent.settings, group),
         )
+        # `group` is "" in a job without replica groups.
         super().__init__(target, group or agent.settings.rendezvous.group, spec)
         self.group = group
         self._agent = agent
@@ -95,6 +101,7 @@ class GroupRendezvous(NodeClient):
     def join_next(self, restarts: int) -> None:
         """Ask to join the next round. The answer arrives as an event."""
         self._wanted.put(restarts)
+        # Wake the thread, in case it is still waiting in `_watch`.
         self.poke()
 
     def close_soon(self, reason: str, exit_code: int | None) -> None:
@@ -131,6 +138,7 @@ class GroupRendezvous(NodeClient):
 
     def _run(self) -> None:
         while (restarts := self._wanted.get()) is not None and not self._is_leaving:
+            # The verdict says why this node is too unhealthy to join. It is "" for a healthy node.
             if why := self._agent.health.verdict():
                 self._stay_out(why)
                 continue
@@ -151,6 +159,7 @@ class GroupRendezvous(NodeClient):
         """Open the workers' TCPStore, or reserve a port for it. Return its HOST:PORT."""
         settings = self._agent.settings
         host, port = settings.meeting.store or (self._address(), 0)
+        # Either the agent hosts the store, or the workers' rank 0 opens it on the reserved port.
         if shares_store(settings):
             return self._agent.stores.open(self.group, host, port)
         return self._agent.stores.reserve(self.group, host, port)
@@ -193,6 +202,7 @@ class GroupRendezvous(NodeClient):
 
     def _watch(self) -> None:
         """Send the agent this round's changes, until the round ends or the agent wants the next."""
+        # The node has just joined the round, so the agent need not be told that the link is open.
         self._reported_events = [LinkChanged(self.group, True)]
         while not isinstance(self._reported_events[-1], RoundOver):
             self.wait_changed(

@@ -62,7 +62,8 @@ class NodeHealth:
         - `command` is run by /bin/sh. "" means no command. OFF also turns off the quick checks.
         - `failures_max` is the number of failures within an hour that excludes the node. With 0,
           failures never exclude it.
-        - `find` runs the quick checks.
+        - `find` runs the quick checks. The default, `tuple`, finds nothing.
+        - `is_alone` says that this is the job's only node.
         - `on_ill` is called when a background check finds a fault.
         """
         self._command = command
@@ -148,6 +149,7 @@ class NodeHealth:
             for finding in self._tolerated:
                 log.warning("%s: %s; %s", finding.what, finding.said, finding.remedy)
         counted = fatal - self._tolerated
+        # A clock's fault never counts, even if it appears or changes after the first check.
         return {finding for finding in counted if finding.subject is not Subject.CLOCK}
 
 

@@ -61,12 +61,15 @@ class KubernetesNode:
             with contextlib.suppress(_Conflict):
                 self._mark(reason)
                 return
+        # In the last try a conflict is raised to the caller.
         self._mark(reason)
 
     def cordon_command(self, reason: str) -> str:  # noqa: ARG002
+        """Return the command with which a person can set the taint. It leaves out the reason."""
         return shell_command("kubectl", "taint", "nodes", self.name, f"{TAINT}:NoSchedule")
 
     def undo_command(self) -> str:
+        """Return the command that removes the taint. kubectl reads a final "-" as "remove"."""
         return shell_command("kubectl", "taint", "nodes", self.name, f"{TAINT}-")
 
     def _mark(self, reason: str) -> None:

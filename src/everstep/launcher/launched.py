@@ -47,6 +47,7 @@ def launched(settings: JobSettings, group: str) -> Launched:
 
 def script_line(settings: JobSettings) -> str:
     """Return the script and its arguments, with SECRET in place of values that look secret."""
+    # `settings.said` holds the parsed options and arguments of `everstep run`.
     words = [settings.said.script]
     for argument in settings.said.script_args:
         name, equals, _ = argument.partition("=")
@@ -77,6 +78,7 @@ def _for_one_group(settings: JobSettings, group: str) -> Advice:
     if settings.devices:
         own = settings.devices[settings.replica_groups.index(group)]
         devices = f"CUDA_VISIBLE_DEVICES={shell_command(','.join(own))} "
+    # The code that shows the command inserts options such as `--lighthouse` between these strings.
     return f"{devices}everstep run ", f" {place} {others}".rstrip()
 
 
@@ -89,6 +91,7 @@ def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]
     for option in OPTIONS:
         if option.is_secret or option.name in without or not settings.said.is_given(option.name):
             continue
+        # This is the value as the user wrote it, before it was parsed.
         written = settings.said.said(option.name).value
         if option.is_switch:
             words += [option.flag] if getattr(settings.said, option.name) else []

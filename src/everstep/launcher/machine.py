@@ -33,7 +33,8 @@ class Machine:
     cpus: int
     # What the installed torch was built for: "cuda", "hip" or "cpu".
     accelerator: str
-    # The GPUs that a process on this machine sees, named as in CUDA_VISIBLE_DEVICES.
+    # The GPUs that a process on this machine sees, named as in CUDA_VISIBLE_DEVICES. This is empty
+    # unless torch was built for CUDA, so it never lists AMD's GPUs ("hip").
     devices: tuple[str, ...]
     # Returns whether a host name or an address is one of this machine's.
     is_here: Callable[[str], bool]
@@ -66,6 +67,7 @@ def cuda_devices(environ: Mapping[str, str], root: Path = Path("/")) -> tuple[st
     all_devices = ",".join(str(index) for index in range(len(present)))
     visible = environ.get("CUDA_VISIBLE_DEVICES", all_devices)
     entries = [entry.strip() for entry in visible.split(",")]
+    # Setting the variable to "" or "-1" is the usual way to hide all GPUs.
     return tuple(entry for entry in entries if entry not in ("", "-1"))
 
 
@@ -87,7 +89,8 @@ def torch_accelerator() -> str:
 def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int], ...]:
     """Return, for each GPU, the CPUs that torchrun would bind its worker to.
 
-    A subprocess asks torch. If that fails, this logs a warning and returns an empty tuple.
+    `mode` is a value of torchrun's `--numa-binding`. A subprocess asks torch. If that fails, this
+    logs a warning and returns an empty tuple.
     """
     code = (
         "from everstep.collectives.torch_private import cpus_near_gpus as near; "

@@ -82,6 +82,8 @@ def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Me
         )
     first, *others = _endpoints(values)
     meeting = _meeting_at(values, first, node_rank, machine)
+    # Failover does not apply to a lone node, or to a lighthouse that runs outside of the agents.
+    # For such a lighthouse, `lighthouse_port` stays 0.
     if not meeting.lighthouse_port or meeting.is_alone:
         if others:
             raise ConfigError(
@@ -114,6 +116,7 @@ def _are_given_alike(values: Values) -> bool:
 def _failover(values: Values, *, has_several_endpoints: bool) -> Failover:
     if values.failover and (not values.no_failover or values.origin("failover") == COMMAND_LINE):
         return Failover.ON
+    # The option may also be given with a false value, as in EVERSTEP_FAILOVER=0.
     if values.no_failover or values.is_given("failover"):
         if has_several_endpoints:
             raise ConfigError(
@@ -123,6 +126,7 @@ def _failover(values: Values, *, has_several_endpoints: bool) -> Failover:
         return Failover.OFF
     if has_several_endpoints:
         return Failover.ON
+    # `has_groups` means groups given by number or name, not `auto`. `nnodes` is (minimum, maximum).
     if values.has_groups or values.nnodes[1] < FAILOVER_NODES_MIN:
         return Failover.OFF
     return Failover.ON if values.replica_groups == AUTO else Failover.IF_REGROUPED

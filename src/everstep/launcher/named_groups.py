@@ -3,8 +3,9 @@
 This serves `--replica-groups N` and `--replica-group-id`. automatic_groups.py serves
 `--replica-groups auto`. Options that contradict each other raise a ConfigError.
 
-A node's *number* (NodeNumber) is the index that the scheduler or `--node-rank` has given it. A
-*spare* is a node beyond those that the groups need.
+A node's *number* (NodeNumber) is the index that the scheduler or `--node-rank` has given it.
+`number.tasks` is how many nodes the scheduler has started, or 0 if that is unknown. A *spare* is a
+node beyond those that the groups need. `meeting.is_alone` means that no other node can ever join.
 """
 
 import dataclasses

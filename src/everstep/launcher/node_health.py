@@ -137,6 +137,7 @@ def clock(target: LinkTarget) -> Finding | None:
 def gpus(devices: Sequence[str] = ()) -> Iterator[Finding]:
     """Check GPUs with nvidia-smi. `devices` are as in CUDA_VISIBLE_DEVICES, and () means all."""
     query = ["nvidia-smi", f"--query-gpu={GPU_FIELDS}", "--format=csv,noheader"]
+    # An id that begins with "MIG" names a part of a GPU. With such ids, all GPUs are checked.
     if devices and not devices[0].startswith("MIG"):
         query.append(f"--id={','.join(devices)}")
     try:
@@ -165,6 +166,7 @@ def gpus(devices: Sequence[str] = ()) -> Iterator[Finding]:
 def _one_gpu(row: str) -> Finding:
     """Return the finding for one line of nvidia-smi, which has the GPU_FIELDS."""
     index, name, errors, slowdown = (cell.strip() for cell in row.split(","))
+    # A GPU without error-correcting memory reports "[N/A]" in place of a count.
     is_broken = errors.isdigit() and int(errors) > 0
     said = name
     remedy = ""

@@ -134,6 +134,7 @@ class Notifier:
         return True
 
     def _is_beside_lighthouse(self) -> bool:
+        """Return whether the lighthouse runs in this agent, so that both would die together."""
         hosted = self._hosted()
         return hosted.leads if isinstance(hosted, FailoverNode) else hosted is not None
 
@@ -149,8 +150,9 @@ class Notifier:
             log.warning("--notify gets no alarms from the lighthouse: %s", error)
         self._why_gone = str(error)
         if not isinstance(error, LighthouseUnreachable):
-            # The lighthouse answers, but it is of release 0.2.0 or does not know the job. A
-            # successor never learns of a job that has ended, so the last answer's turn is kept.
+            # This is no outage: the lighthouse answers, but it is of release 0.2.0 or does not know
+            # the job. A lighthouse that replaces another never learns of a job that has ended, so
+            # `_answer` is kept for this agent's turn.
             self._gone_since = None
 
     def _send(self, alarm: Alarm, body: str) -> None:
@@ -181,7 +183,8 @@ class Notifier:
             "lighthouse is back. Start it, or the node that ran it, again."
         )
         if isinstance(self._hosted(), FailoverNode):
-            # This agent's own door has answered with the missing nodes and the remedy.
+            # Under failover the error in `_why_gone` comes from this agent itself, and already
+            # names the missing nodes and the remedy.
             advice = ""
         self._send(
             Alarm(AlarmCause.LIGHTHOUSE_GONE, title), self._compose_body(self._why_gone, advice)
@@ -208,6 +211,7 @@ class Notifier:
         return self._is_end_known and self._answer is not None
 
     def _ask_at_end(self) -> None:
+        """Poll for up to OTHERS_S while the job is ending, and send this agent's last alarms."""
         deadline = time.monotonic() + OTHERS_S
         is_answered = self._ask(is_last=False)
         while is_answered and self._answer is not None and _is_ending(self._answer.summary):

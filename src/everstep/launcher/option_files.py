@@ -1,6 +1,6 @@
 """Reads the config files that `--config` and `--ft-cfg-path` name.
 
-The values are returned as text, and options.py parses them.
+Each value is returned as `Written`: text, or a list or table of texts. options.py parses them.
 """
 
 import logging
@@ -48,6 +48,7 @@ def config_file(path: str) -> dict[str, Written]:
             "TOML only if its name ends with .toml"
         )
     options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
+    # Search only the keys that were left out above: here the section must be at the top level.
     section = _find_section({key: table[key] for key in table.keys() - options.keys()})
     known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
     in_section = {} if section is None else _written_in_section(section, where)
@@ -129,6 +130,7 @@ def _written(name: str, value: object, where: str) -> Written | None:
     if isinstance(value, dict) and kind.read_table is not None and _are_texts(value.values()):
         return _table(value, kind is option_kinds.SECTIONS, where)
     if name in BY_NAME and not BY_NAME[name].has_effect:
+        # This option is accepted but ignored, so a placeholder can stand for its value.
         return "(a list or table)"
     shape = "list" if isinstance(value, list) else "table"
     if _are_texts(value.values() if isinstance(value, dict) else value):
@@ -185,6 +187,7 @@ def _yaml(text: str, where: str) -> object:
     class Loader(yaml.BaseLoader):
         def construct_scalar(self, node: Any) -> str:
             value = str(super().construct_scalar(node))
+            # `style` is the value's quote character, or the `|` or `>` of a block, or else None.
             return value if node.style else Unquoted(value)
 
         def construct_mapping(self, node: Any, deep: bool = False) -> dict[Any, Any]:

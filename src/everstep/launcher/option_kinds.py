@@ -46,6 +46,7 @@ def _streams(text: str) -> Mapping[int, int]:
     if ":" in text:
         return _streams_by_rank(spelling.pairs(text, ":"))
     of_all = _stream(text)
+    # The entry for rank 0 shows the mask to code that looks only at the stored entries.
     return collections.defaultdict(lambda: of_all, {0: of_all})
 
 
@@ -84,6 +85,8 @@ def _settings(table: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def _sections(text: str) -> Mapping[str, float | None]:
+    """Parse NAME:LIMIT pairs, the time limits of named parts (*sections*) of the script."""
+    # Refuse an item like `load:1:30`. It may mean 90 s for "load", or 30 s for "load:1".
     if clock := re.search(r"(?:^|,)([^,]+):(\d+):([0-5]\d)\s*(?:,|$)", spelling.bare(text)):
         name, first, second = clock.groups()
         raise Misspelled(
@@ -125,6 +128,8 @@ def _script_arguments(text: str) -> tuple[str, ...]:
         found = _split_at_commas(text)
         log.warning("training_script_args is split at its commas; write the list %s", list(found))
         return found
+    # Remove line continuations and comments, the pattern's two named groups. Quoted and escaped
+    # text is matched only so that nothing inside it is removed.
     kept = SHELL_PARTS.sub(lambda part: "" if part.lastgroup else part[0], text)
     words = shlex.shlex(kept, posix=True)
     words.whitespace_split = True
@@ -141,6 +146,7 @@ def _is_list_with_commas(text: str) -> bool:
     if re.match(r"-[\w-]+,", text):
         return True
     is_one_plain_word = re.fullmatch(r"[^\s'\"]+", text) is not None
+    # A text like `--betas=0.9,0.95` is a single argument.
     is_option_with_numbers = re.fullmatch(r"[^,]+=[-\d.e]+(,-?[\d.][-\d.e]*)+", text) is not None
     return "," in text and is_one_plain_word and not is_option_with_numbers
 

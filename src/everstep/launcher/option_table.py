@@ -104,12 +104,14 @@ class Option:
             return OTHER_VARIABLES[self.name]
         if self.name.startswith("ft_"):
             return None
+        # PET is the prefix of torchrun's environment variables.
         prefix = "EVERSTEP" if self.of == "everstep" else "PET"
         return f"{prefix}_{self.name.upper()}"
 
     @property
     def is_switch(self) -> bool:
         """Whether the option takes no value on the command line."""
+        # A FLAG without a default can be true, false or unset, so it does take a value.
         return self.kind is FLAG and self.default is not None
 
     @property

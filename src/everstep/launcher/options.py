@@ -56,7 +56,8 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
             setattr(self, option.name, self._read(option))
         script = said.get(SCRIPT, Said("", "default"))
         arguments = said.get(SCRIPT_ARGS, Said((), "default"))
-        # This is "" if no script was given.
+        # `of` parses a value, and its second argument names the source for an error message.
+        # The script is "" if none was given.
         self.script = spelling.PATH.of(script.value, f"{SCRIPT} ({script.origin})")
         self.script_args = SCRIPT_ARGUMENTS.of(
             arguments.value, f"{SCRIPT_ARGS} ({arguments.origin})"
@@ -114,6 +115,7 @@ def read(
         may_lack = so_far.get("ignore_missing_fault_tol_cfg", Said("0", "default")).value
         may_lack_section = spelling.FLAG.of(may_lack, "--ignore-missing-fault-tol-cfg")
         in_files |= _from(option_files.ft_file(path, may_lack_section), path)
+    # `translated` adds each option that was given by a former name under its current name.
     values = Values(translated(in_files | direct))
     _check_that_nodes_can_meet(values, environ)
     return values
@@ -150,6 +152,7 @@ def _check_that_nodes_can_meet(values: Values, environ: Mapping[str, str]) -> No
 
 def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
     """Print each value as `everstep run` would understand it, and where it came from."""
+    # If this runs within a worker, ignore the variables that tie that worker to its job.
     values = read(arguments, without_job(environ), command_line.SHOW)
     switches = command_line.parse(arguments, command_line.SHOW)
     if "json" in switches:

@@ -227,6 +227,7 @@ def hand_on_error_file(failure: Failure, target: str) -> None:
 def _described(number: int, failure: Failure, root: Failure | None) -> str:
     """Return one entry of the table. `root` is the root cause, or None for the root's own entry."""
     status = failure.status
+    # As in torchrun's table, a death by signal N is shown as the exit code -N.
     code = -status.signal if status.signal is not None else status.code
     shown_code = NOT_AVAILABLE if code is None else code
     # Only the root cause has its traceback here, and only if the console has not shown it.

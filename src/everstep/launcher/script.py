@@ -153,6 +153,7 @@ def _take_work(fds: list[int]) -> tuple[str, str, list[str]]:
     Returns how to run the target, the target, and its arguments.
     """
     with open(fds[0], "rb") as file:
+        # The descriptor shares its offset with the agent's, which has just written the file.
         file.seek(0)
         work = json.load(file)
     for number, fd in enumerate(fds[1:]):
@@ -224,6 +225,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     if run_as == COMMAND:
         _exec(channel, [target, *args])
     _write_whole_lines_if_shared()
+    # If the agent has asked for it, count the optimizer's steps once torch is imported.
     count_steps()
     _report_import_of_torch(channel)
 
@@ -242,6 +244,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     module = "__main__"
     try:
         if run_as == MODULE:
+            # As under `python -m`, runpy replaces "-m" with the module's path once it is found.
             sys.argv = ["-m", *args]
             set_first_path(os.getcwd())
             module = target
@@ -264,6 +267,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
         if code is not None:
             exec(code, namespace)
         else:
+            # The second argument is `alter_argv`. It is False for a folder or an archive.
             run_module_as_main(module, module != "__main__")
     except BaseException as error:
         script_traceback = error.__traceback__.tb_next if error.__traceback__ else None
@@ -382,6 +386,7 @@ def set_title(command: list[str]) -> None:
     sys.orig_argv[:] = command
     with contextlib.suppress(OSError, ValueError, IndexError):
         with open("/proc/self/stat", encoding="utf-8", errors="replace") as file:
+            # The fields follow the process's name, which is in parentheses and may contain spaces.
             fields = file.read().rpartition(")")[2].split()
         start = int(fields[ARG_START_FIELD])
         end = int(fields[ARG_END_FIELD])

@@ -115,6 +115,7 @@ class JobSettings:
 
 def settings_of(arguments: Sequence[str], environ: Mapping[str, str]) -> JobSettings:
     """Return the settings of `everstep run ARGUMENTS` on this machine. Raises ConfigError."""
+    # If a worker of another job has started this command, drop the variables of that job.
     environ = without_job(environ)
     values = read(arguments, environ)
     if values.print_completion:
@@ -141,6 +142,7 @@ def job_settings(values: Values, machine: Machine) -> JobSettings:
     conf = _conf(values)
     number = scheduled(machine.environ)
     if values.is_given("node_rank"):
+        # `is_default` makes this number the node's rank, unless `--rdzv-conf ranks` is given.
         number = NodeNumber(number=values.node_rank, is_default=True)
     meeting = where_to_meet(values, number.number, machine)
     groups = group_ids(values, number, meeting, machine.hostname)
@@ -207,6 +209,7 @@ def _max_restarts(values: Values) -> int:
         )
     if values.restart_on_hang and not values.is_given("max_restarts"):
         return RESTARTS_ON_HANG
+    # `auto` is not a number. JobSettings carries it as `has_automatic_restarts` instead.
     return 0 if values.max_restarts == AUTO else values.max_restarts
 
 
@@ -227,6 +230,7 @@ def _inherited_environment(conf: RendezvousConf, environ: Mapping[str, str]) -> 
 
 
 def _run_as(values: Values) -> RunAs:
+    # --run-path overrides both -m and --no-python.
     if values.run_path:
         return RunAs.SCRIPT
     if values.module and values.no_python:

@@ -12,6 +12,7 @@ log = logging.getLogger("everstep.launcher")
 
 def check_start(settings: JobSettings) -> None:
     """Warn of mistakes in the Slurm setup. Raise ConfigError if no temporary folder is writable."""
+    # This is called only for the ConfigError that it may raise.
     temporary_folder()
     task = slurm_task(settings.environment)
     if task.is_in_batch_script:
@@ -21,6 +22,7 @@ def check_start(settings: JobSettings) -> None:
             "`srun everstep run ...`",
             task.job,
         )
+    # `replica_groups` names the groups on this node. It is empty in a job without replica groups.
     workers = settings.node.local_world_size * max(1, len(settings.replica_groups))
     cpus = len(os.sched_getaffinity(0))
     if task.job and cpus < workers:

@@ -34,7 +34,7 @@ from everstep.net.memory_file import memory_file
 READY_S = 120.0
 # The timeout for a standby to import its modules.
 IMPORT_S = 600.0
-# The timeout from the GO message (see script.py) until the script or program begins.
+# The timeout from GO, the message that tells a waiting interpreter what to run, until that begins.
 EXEC_S = 30.0
 # This argument makes room for the worker's title in `ps`, which overwrites the arguments.
 PADDING = "." * 4096
@@ -149,7 +149,9 @@ class Starter:
                 # A standby may have died while it waited. Then the next one is tried.
                 with contextlib.suppress(WorkerNotStarted):
                     return self._make_worker(standby, launch, fds)
+            # The first descriptor is the file that says what to run. Then come the three streams.
             streams = fds[1:]
+            # No standby is left that fits, so start a new interpreter that preloads nothing.
             interpreter = self._start_interpreter(
                 launch.environment, streams, Standbys(preload=()), READY_S
             )
@@ -282,6 +284,7 @@ class Starter:
         if not word.startswith(script.IMPORTED):
             # The worker has ended without ever importing torch.
             return
+        # After its first byte, the message names the environment variables that the script changed.
         changed = sorted(name for name in json.loads(word[1:]) if not name.startswith(READ_LATER))
         if changed:
             log.debug(

@@ -66,6 +66,7 @@ class StepWatch:
     def __init__(
         self, settings: JobSettings, monitor: Monitor, client: NodeClient, round_: RoundInfo
     ) -> None:
+        # These are the parsed options of `everstep run`.
         said = settings.said
         self._is_wanted = not said.no_step_watch
         self._may_act = said.restart_on_hang
@@ -75,6 +76,7 @@ class StepWatch:
         )
         self._monitor = monitor
         self._client = client
+        # The rendezvous round in which these workers were started. Its `size` counts the nodes.
         self._round = round_
         policy = StallPolicy(
             floor_s=said.ft_learned_timeout_floor,
@@ -103,6 +105,8 @@ class StepWatch:
         found = self._monitor.page_of(number)
         if not self._is_wanted or found is None:
             return
+        # `found` is the descriptor and the mapping of the memory that the worker shares with the
+        # agent. The probe reads the worker's step count from there.
         probe = StepProbe(*found)
         try:
             probe.open()
@@ -165,15 +169,20 @@ class StepWatch:
         if not stepped:
             return
         stall = None
+        # `note` returns True once a rank has made no step for half the limit. Only then are the
+        # ranks' stacks and I/O counters fetched (`sights_of`), which may take a second.
         if self._judge.note(stepped, time.monotonic()):
             stall = self._judge.judge(sights_of({name: running[name].probe for name in stepped}))
+        # An *overdue* stall gets a rank killed, so no stall is overdue without `--restart-on-hang`.
         if stall is not None and not self._may_act:
             stall = msgspec.structs.replace(stall, is_overdue=False)
         self._log(stall)
         self._stall = stall
+        # The count is the highest of all ranks. The rank only serves to check for a Manager.
         self._tell_steps(running[next(iter(stepped))], self._judge.steps)
         # Stalled ranks on this node may just be waiting for busy ranks on another. So with several
-        # nodes the decision is left to the lighthouse, which gets reports from all nodes.
+        # nodes the decision is left to the lighthouse, which gets reports from all nodes. The
+        # exception is a stall so long that it is overdue whatever the other nodes do.
         if stall is None or not stall.is_overdue:
             return
         if self._round.size == 1 or self._judge.is_overdue_anywhere(stall):

@@ -73,6 +73,7 @@ class StoreHost:
             if (old := self._reserved.pop(group, None)) is not None:
                 old.close()
             bound = self._reserved[group] = socket.socket(_family(host))
+            # This socket never listens, so with SO_REUSEADDR rank 0 can still bind the same port.
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             bound.bind(("", 0))
         return _joined(host, bound.getsockname()[1])
@@ -126,6 +127,7 @@ class StoreHost:
     def _watch(self, process: "subprocess.Popen[bytes]") -> None:
         code = process.wait()
         with self._lock:
+            # If `end` has killed the process, there is nothing to report.
             if self._process is not process:
                 return
             self._process = None
@@ -135,6 +137,7 @@ class StoreHost:
         """Return a listening socket for the group's store. Raises ConfigError if binding fails."""
         # In most cases this binds all interfaces, for two reasons. A machine may resolve its own
         # name to a loopback address. And its public address may be on none of its interfaces.
+        # Only a loopback host, or an IP address with port 0 (any free port), is bound as given.
         is_address = ":" in host or host.replace(".", "").isdigit()
         bind = host if is_loopback(host) or (is_address and not port) else ""
         deadline = time.monotonic()
@@ -180,6 +183,7 @@ def serve() -> None:
             # A normal exit would wait for the stores' threads.
             os.kill(os.getpid(), signal.SIGKILL)
         group, host = json.loads(message)
+        # Dropping the last reference closes the group's old store.
         stores.pop(group, None)
         for fd in fds:
             port = socket.socket(fileno=os.dup(fd)).getsockname()[1]

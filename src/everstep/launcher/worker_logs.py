@@ -62,6 +62,7 @@ def make_log_folder(settings: JobSettings, scratch: Path) -> Path | None:
     if settings.log_dir is not None and str(settings.log_dir) == os.devnull:
         return None
     name = "".join(c if c.isalnum() or c in "-_." else "_" for c in settings.job_id)
+    # `said` holds the parsed options. These two map local ranks to bits of STREAM_NUMBERS.
     is_asked_for = any((*settings.said.redirects.values(), *settings.said.tee.values()))
     try:
         if settings.log_dir is not None:
@@ -113,6 +114,7 @@ class WorkerLogs:
 
     Call `files` for each worker, `started` once they all run, and `finish` when they are gone.
     `parent` is the folder from `make_log_folder`. `base_rank` is the rank of local rank 0.
+    `group` is the replica group's name, or "" in a job without replica groups.
     """
 
     def __init__(
@@ -220,6 +222,7 @@ class WorkerLogs:
 
         A worker's leftover child process may keep a stream open, so the wait has a timeout.
         """
+        # A stream ends only when the agent's write end is closed too, so close any that are left.
         self.started()
         deadline = time.monotonic() + DRAIN_S
         for stream in self._streams:
@@ -311,6 +314,7 @@ class _Stream(threading.Thread):
         super().__init__(name="everstep-logs", daemon=True)
         self._fd = fd
         self._file = file
+        # The stream of a pseudo-terminal has no log file, and is given /dev/null instead.
         self.goes_to = "the console" if file.path == os.devnull else file.path
         self._console = console
         self._prefix = prefix

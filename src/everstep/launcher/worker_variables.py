@@ -51,6 +51,7 @@ def rank_environment(
     environment = dict(settings.environment) | {
         "LOCAL_RANK": str(place),
         "RANK": str(ranks.base_rank + local_rank),
+        # In torchrun's names a "group" is a node, and not a replica group.
         "GROUP_RANK": str(round_.rank),
         "ROLE_RANK": str(ranks.base_role_rank + local_rank),
         "ROLE_NAME": settings.node.role,
@@ -58,6 +59,7 @@ def rank_environment(
         "WORLD_SIZE": str(ranks.world_size),
         "GROUP_WORLD_SIZE": str(round_.size),
         "ROLE_WORLD_SIZE": str(ranks.role_world_size),
+        # An IPv6 address comes in brackets.
         "MASTER_ADDR": host.strip("[]"),
         "MASTER_PORT": port,
         "TORCHELASTIC_RESTART_COUNT": str(start.restarts),
@@ -72,6 +74,7 @@ def rank_environment(
         environment["EVERSTEP_LIGHTHOUSE"] = lighthouse
         environment["REPLICA_GROUP_ID"] = start.group
     elif ranks.world_size > 1:
+        # This tells the workers that they all form one world, as under torchrun.
         environment["EVERSTEP_GROUPING"] = Grouping.WORLD.value
 
     devices = _devices_of(settings, start.group)

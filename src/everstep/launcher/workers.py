@@ -67,6 +67,7 @@ class _Worker:
     local_rank: int
     process: WatchedProcess
     files: WorkerFiles
+    # The worker writes to this file how far it has trained (monitor/steps_file.py).
     steps_file: Path
     # The worker's id in the rank monitor.
     number: int
@@ -103,6 +104,7 @@ class GroupWorkers:
         self.logs = WorkerLogs(
             agent.settings, agent.log_folder, start.group, start.restarts, self._ranks.base_rank
         )
+        # This reports a stall in the optimizer steps of a script that has no es.Manager.
         self.steps = StepWatch(agent.settings, agent.monitor, client, round_)
 
     def start(self) -> None:
@@ -111,6 +113,7 @@ class GroupWorkers:
             worker = self._start_one(local_rank)
             if worker is not None:
                 started.append(worker)
+        # Close the agent's copies of the descriptors that the workers write their output to.
         self.logs.started()
         self.steps.start()
         # Watch the workers only once all have started. Otherwise a worker that exits at once would
@@ -122,6 +125,7 @@ class GroupWorkers:
 
     def stop(self, how: Stop, number: int = signal.SIGTERM) -> None:
         """Ask the running workers to end with the signal `number`, or kill them."""
+        # Workers that are being stopped make no steps, which must not be reported as a stall.
         self.steps.excuse()
         for worker in self._running():
             if how is Stop.KILL:
@@ -205,6 +209,7 @@ class GroupWorkers:
         monitor = self._agent.monitor
         group = self._start.group
         files = self.logs.files(local_rank)
+        # This random id and the pid form the worker's name at the lighthouse.
         token = secrets.token_hex(8)
         number = next(_numbers)
         steps_file = self._agent.scratch / f"steps-{token}"
@@ -226,8 +231,12 @@ class GroupWorkers:
             steps_file.touch()
         name = self._name(local_rank)
         self.steps.add(name, number, steps_file)
+        # `settings.said` holds the parsed options of the command line.
         if settings.run_as is RunAs.COMMAND and not settings.said.no_step_watch:
+            # With this plugin, any Python that the command starts counts its optimizer steps.
             environment = with_plugin(environment, self._agent.scratch)
+        # This is the worker's LOCAL_RANK. It differs from `local_rank`, the index within the group,
+        # if `--replica-groups auto` has made each worker a group of its own.
         place = place_on_node(settings, group, local_rank)
         launch = Launch(
             run_as=settings.run_as,

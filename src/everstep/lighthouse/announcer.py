@@ -50,6 +50,8 @@ def _announce_job(
     # The job may have been dropped during the last pause.
     if settings.notify is None or job_id not in jobs.names():
         return
+    # Ask for the alarms that are due. The digest identifies the URL or command without revealing
+    # it. `is_beside_lighthouse` says that this sender could not report the lighthouse's death.
     ask = Ask(
         receiver=settings.notify.digest,
         goodput_min=settings.notify_goodput,

@@ -89,6 +89,7 @@ class Lighthouse:
 
     def __init__(self, settings: LighthouseSettings) -> None:
         self._settings = settings
+        # Where the jobs' journals are stored: in a directory, in etcd, or nowhere.
         self._state: StateDir | EtcdState | None = (
             EtcdState(settings.state) if settings.state else None
         )
@@ -121,6 +122,7 @@ class Lighthouse:
             self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
             if self._state is not None:
                 self._closing.callback(self._state.close)
+                # Lock the directory, or wait until this lighthouse is elected in etcd.
                 await self._state.lead(f"{socket.gethostname()}:{port}")
             await self._serve(listener, tls)
         except BaseException:
@@ -176,6 +178,8 @@ class Lighthouse:
         `doors` returns each agent's HOST:PORT, beginning with the agent that runs this lighthouse.
         """
         self.address = doors()[0]
+        # Each job has a state machine. A Successor gives up on absent members sooner than the usual
+        # one, since a failover most likely means that a node has died.
         new_machine = functools.partial(make_machine, address=self.address, kind=Successor)
         async with self._closing:
             yield connections(await self._assemble(state, new_machine, doors))
@@ -187,6 +191,7 @@ class Lighthouse:
             fork_guard.guard(lambda: [listener.fileno()] if listener.fileno() >= 0 else [])
         )
         new_machine = functools.partial(make_machine, address=self._address_for_people(listener))
+        # Without failover there are no doors, so pass a function that returns `()`.
         runner = await self._assemble(self._state, new_machine, doors=tuple)
         if self._settings.notify is not None:
             assert self._jobs is not None
@@ -217,6 +222,7 @@ class Lighthouse:
             jobs,
             token,
             nodes=jobs.rendezvous,
+            # Once a client is authenticated, `trust` lifts the limit on the bytes that it may send.
             on_proven=trust,
             may_speak=lambda: state is None or state.leads,
             doors=doors,
@@ -307,6 +313,7 @@ class _Pages:
         with _errors_told():
             if is_now:
                 return web.Response(text=await self._jobs.rendezvous.logs(_job(request), group))
+            # A group's last words are the stack traces of its last failure.
             return web.Response(text=self._jobs.streams.last_words(_job(request), group))
 
     async def _report(self, request: web.Request) -> web.Response:

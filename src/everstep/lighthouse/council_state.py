@@ -4,7 +4,8 @@ The *council* is the job's agents (the nodes' `everstep run`). The *voters* are 
 Raft (core/failover/). A *record* is the job's stored state, and counts as written once a majority
 of the voters holds it. So a leader that is cut off sends no message that depends on a new record.
 
-A CouncilState lasts for one Raft term of one leader. It is used like a StateDir or an EtcdState.
+A CouncilState lasts for one Raft term of one leader. It is used like a StateDir or an EtcdState,
+which store the records in a directory or in etcd.
 """
 
 import asyncio
@@ -60,6 +61,7 @@ class CouncilState:
     async def _write(self, record: JournalRecord) -> None:
         if not self.leads:
             raise _deposed()
+        # `entry` is Raft's newest entry, so the record will get the index after it.
         written = self._writes[self._raft.entry.index + 1] = self._loop.create_future()
         self._propose(record)
         await written
@@ -68,11 +70,13 @@ class CouncilState:
 class CouncilJournal:
     """The job's journal, as the voters replicate it. It is used like a `journal.Journal`."""
 
+    # The advice for the operator if a write fails.
     remedy = "see to the other nodes"
 
     def __init__(self, state: CouncilState, record: JournalRecord | None, doubt: str) -> None:
         self._state = state
         self._record = record
+        # If the job's record was lost, this says how. Otherwise it is "".
         self.doubt = doubt
 
     def load(self) -> JournalRecord | None:

@@ -59,12 +59,15 @@ class Door:
         self, listener: socket.socket, voters: NewProtocol, own_pages: NewProtocol
     ) -> None:
         self._listener = listener
+        # These two make the protocol for a connection that stays in this agent: `voters` for the
+        # election traffic, and `own_pages` for the agent's own HTTP handlers.
         self._voters = voters
         self._own_pages = own_pages
         self._server: asyncio.Server | None = None
         self._destination: Here | Peer | None = None
         # This is resolved, and replaced, whenever the destination changes.
         self._changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        # One task for each connection that is not routed yet. The dict is a set, oldest first.
         self._visitors: dict[asyncio.Task[None], None] = {}
         # Maps the outgoing connection of each relay to the leader that it is connected to.
         self._relays: dict[_RelayEnd, Peer] = {}
@@ -124,6 +127,8 @@ class Door:
         if not visitor.head.startswith(f"POST {FORCE_LEAD_PATH}".encode()[:_HEAD_BYTES]):
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._lead_on(visitor), HOLD_LINK_S if is_link else HOLD_S)
+        # This agent answers `force-lead` itself, and any HTTP request that reached no lighthouse.
+        # A link that reached none is closed when this task ends (see `_admit`).
         if not visitor.is_passed and not is_link:
             visitor.pass_to(self._own_pages())
 
@@ -251,7 +256,10 @@ class _RelayEnd(asyncio.Protocol):
             self._onward.write(data)
 
     def eof_received(self) -> bool:
-        """End only this direction. A full close could reset the connection, and lose frames."""
+        """End only this direction. A full close could reset the connection, and lose data.
+
+        The result tells asyncio whether to keep this connection open for writing.
+        """
         self._has_ended = True
         if self._other is None or self._other._has_ended or self._onward is None:
             return False

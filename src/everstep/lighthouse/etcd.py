@@ -50,6 +50,7 @@ LOOK_S = 0.2
 REQUEST_S = 1.0
 # The number of records read per request. Each may have 1.5 MB, and REQUEST_S must suffice for all.
 RECORDS_A_PAGE = 4
+# A record's write is tried this many times if its key has another revision than expected.
 TRIES_MAX = 5
 PORT = 2379
 # etcd's error messages when `auth enable` is on. These errors have no error code of their own.
@@ -152,6 +153,7 @@ class Etcd:
         )
         if reply.status != http.client.SERVICE_UNAVAILABLE or not is_only_for_servers:
             return False
+        # An error text with "etcdserver:" comes from etcd itself, so the gateway has reached it.
         if not self._has_certificate or "etcdserver:" in reply.text:
             return False
         return self._request(member, "GET", "/health", None).status == http.client.OK
@@ -244,6 +246,7 @@ class EtcdState:
         value = _packed(record)
         read_both = [{"request_range": {"key": self._leader}}, {"request_range": {"key": key}}]
         for _ in range(TRIES_MAX):
+            # In etcd's comparisons, a key that does not exist has the revision 0.
             _, revision = self._records.get(job_id, ("", "0"))
             is_ours = [
                 {"key": self._leader, "target": "CREATE", "create_revision": self._elected_at},

@@ -26,6 +26,7 @@ from everstep.core.status.events import EventLog, JobEvent
 from everstep.core.status.summary import summary
 
 READERS_MAX = 1000
+# At most this many events are sent in one write.
 BATCH = 256
 KEEPALIVE_S = 10.0
 # A reader that reads no data for this long is disconnected.
@@ -39,6 +40,7 @@ class Feed:
 
     def __init__(self) -> None:
         self.log: EventLog | None = None
+        # Each group's state, timeline and failures, as derived from the events.
         self.chronicle = Chronicle()
         self.readers = 0
         self._news: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -62,7 +64,8 @@ class Feed:
 class EventStreams:
     """The feeds of all jobs. Use it on the server's loop only.
 
-    `snapshot` returns a job's status, or None for a job that is not served.
+    `snapshot` returns a job's status, or None for a job that this lighthouse does not serve. The
+    lighthouse may *drop* an idle job (jobs.py), and then no longer serves it.
     """
 
     def __init__(self, snapshot: Snapshot, kept_max: int) -> None:
@@ -142,7 +145,7 @@ class EventStreams:
                 text=f"{READERS_MAX} readers are subscribed; this is the limit\n"
             )
         feed = self._feeds.setdefault(job_id, Feed())
-        # The reader counts before the first wait, so that nobody deletes its feed meanwhile.
+        # Count the reader before the first `await`, so that nobody deletes its feed meanwhile.
         self._readers += 1
         feed.readers += 1
         try:
@@ -165,6 +168,7 @@ class EventStreams:
         self, feed: Feed, job_id: str, response: web.StreamResponse, cursor: str, follow: bool
     ) -> None:
         """Write the events after `cursor`, or a `resync` if the log does not have that cursor."""
+        # A line that begins with a colon is a comment, which the reader ignores.
         await write(response, b": everstep events\n\n")
         why = "the log does not reach back so far" if cursor else "subscribed"
         while not self._is_closed:
@@ -174,6 +178,7 @@ class EventStreams:
                 events = log.after(cursor, BATCH)
                 if events is None:
                     events = [log.resync(why, self._snapshot(job_id) or {}, time.time())]
+                # This is the reason for any later `resync`.
                 why = "the lighthouse started this job anew, or the reader fell behind"
                 if events:
                     cursor = events[-1].cursor

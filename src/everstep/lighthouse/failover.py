@@ -39,6 +39,7 @@ from everstep.settings.config import LighthouseSettings
 
 # An exiting agent waits at most this long for the other agents to stop needing its vote.
 LEAVE_S = 3.0
+# Meanwhile it checks at this interval whether they still need it.
 LOOK_S = 0.01
 
 log = logging.getLogger("everstep.lighthouse")
@@ -92,6 +93,7 @@ class FailoverNode:
         # These two are set only while this agent leads, and are new in each Raft term.
         self._state: CouncilState | None = None
         self._lighthouse: Lighthouse | None = None
+        # This is set when this agent has won or lost the lead, so a lighthouse must start or stop.
         self._is_changed = asyncio.Event()
 
     @property
@@ -156,6 +158,7 @@ class FailoverNode:
             self._letters.start()
             stack.push_async_callback(self._letters.close)
             self._begin_council(self._config)
+            # The lambda looks the driver up at the end, because `_crashed` may have replaced it.
             stack.callback(lambda: self._driver.close())
             stack.push_async_callback(self._names.close)
             await self._door.open()
@@ -186,7 +189,12 @@ class FailoverNode:
         self._driver.attach(self._loop)
 
     def _read(self, event: Event) -> None:
-        """Take what the network brings. A job that seems to be another may be spelled otherwise."""
+        """Pass an event from the network to the council. A `Letter` is another agent's message.
+
+        An agent of another council may belong to this job, and only spell `--rdzv-endpoint`
+        differently. While no group holds state, this agent may still move to that council, so the
+        two spellings are resolved and compared.
+        """
         self._receive(event)
         council = self._council
         may_give_way = council.phase is JobPhase.NEW
@@ -215,14 +223,17 @@ class FailoverNode:
         me = Peer(new_agent_id(), self._config.me.address)
         remembered = tuple(voter.address for voter in self._council.voters)
         self._begin_council(dataclasses.replace(self._config, me=me, remembered=remembered))
+        # There is nothing to send, but the door and the lighthouse must follow the new council.
         self._perform([])
 
     def _perform(self, posts: list[Post]) -> None:
+        """Send the council's messages, and adjust the door and the lighthouse to who leads now."""
         for post in posts:
             self._letters.send(post.address, post.letter)
         raft = self._council.raft
         state = self._state
         if state is not None and raft.leads:
+            # Complete the journal writes that Raft has committed.
             state.look()
         elif state is not None:
             # Close the state explicitly. If this agent has joined another council, `state.leads`
@@ -250,6 +261,7 @@ class FailoverNode:
                 try:
                     if state.leads:
                         self._lighthouse = lighthouse
+                        # From now on the door hands its connections to this agent's lighthouse.
                         self._door.lead_to(Here(serve))
                     while state.leads:
                         await self._is_changed.wait()
@@ -299,6 +311,8 @@ class FailoverNode:
         command = self._target.command("force-lead")
         if not council.id:
             silent = council.search.silent_voters
+            # `founds_after_s` is None if this node is not at an address of `--rdzv-endpoint`. Such
+            # a node never starts a council of its own accord.
             if self._config.founds_after_s is None or not silent:
                 return ""
             return (

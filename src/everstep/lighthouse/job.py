@@ -39,7 +39,8 @@ from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
 # A newly started lighthouse waits for a member to reconnect, even if the other members report it as
-# gone. This is the timeout with several lighthouses. It is short, since members then retry faster.
+# gone. This is the timeout for a job with several lighthouses, which `settings.state` indicates.
+# It is shorter than the default, since members then try to reconnect more often.
 GONE_RETURN_OF_SEVERAL_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
 # The Unix time at which 2026 began. A quorum id contains a number called its *epoch*. A restarted
@@ -68,7 +69,10 @@ def make_machine(
     address: str = "",
     kind: type[LighthouseMachine] = LighthouseMachine,
 ) -> LighthouseMachine:
-    """Return a job's state machine, with new random ids and the journal's last record."""
+    """Return a job's state machine, with new random ids and the journal's last record.
+
+    `is_doubtful` means that there is no record because the journal could not be read.
+    """
     config = JobConfig(
         job_id=job_id,
         lighthouse=secrets.token_hex(8),
@@ -111,6 +115,7 @@ class Job(Generic[MachineT]):
     ) -> None:
         self.job_id = job_id
         self.machine = machine
+        # The ids of the job's open links (connections). The dict serves as an ordered set.
         self.open_links: dict[int, None] = {}
         # The last record that is durable. Without a journal, each counts as durable at once.
         self.record: JournalRecord | None = None
@@ -158,6 +163,7 @@ class Job(Generic[MachineT]):
     @property
     def is_over(self) -> bool:
         """True if nobody is connected, and the job remembers nothing that a member could need."""
+        # `ended` means that every member has left on purpose. `current` is the job's quorum.
         return not self.open_links and (
             self.record is None or self.record.ended or self.record.current is None
         )

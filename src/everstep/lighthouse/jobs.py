@@ -2,6 +2,9 @@
 
 A *link* is a client's WebSocket. A job's state machine is started when its first link opens. After
 a bug it is started again from its last *record*, the state that the job's *journal* stores.
+
+An *order* tells an agent to kill, restart or end a group's workers (orders.py). An *alarm* is a
+notification for a person that the job needs attention (core/status/alarms.py).
 """
 
 import asyncio
@@ -41,6 +44,8 @@ WRITERS = 4
 # Alarms are judged from a summary of at most this many groups, those in trouble first.
 ALARM_ROWS_MAX = 20
 
+# Makes a job's state machine from the job's id, the settings, its last record, and whether its
+# journal was found damaged.
 NewMachine = Callable[[str, LighthouseSettings, JournalRecord | None, bool], LighthouseMachine]
 
 LighthouseJob = Job[LighthouseMachine]
@@ -188,6 +193,7 @@ class Jobs:
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
                 )
+            # A group is missed if the job waits for it, or if it may hold state outside the quorum.
             case "drain" if job.machine.is_missed(name, time.monotonic()):
                 job.receive(DrainGroup(name))
                 said = f"group {name} is given up: the job does not wait for it any more"
@@ -210,10 +216,12 @@ class Jobs:
                 )
             case "stop":
                 orders.stop(members, status, grace_s)
+                # Seating is the rendezvous in which `--replica-groups auto` gives nodes a group.
                 was_seating = self.rendezvous.stop_seating(job_id, STOPPED)
                 for group in members:
                     job.receive(DrainGroup(group, is_stop=True))
                 said = "every group leaves at a step boundary, and the job ends"
+                # `orders.book` holds what the agents have reported about their groups.
                 if not members and orders.book.groups():
                     said = "the workers get SIGTERM, and the job ends"
                 elif not members and was_seating:
@@ -266,6 +274,7 @@ class Jobs:
             self._server.close_link(link, "the job starts anew")
             return
         self._job_of[link] = job
+        # `open_links` is a dict that serves as an ordered set.
         job.open_links[link] = None
 
     def message(self, link: int, message: ToLighthouse) -> None:
@@ -291,6 +300,7 @@ class Jobs:
         assert self._server is not None
         journal = self._state.journal(job_id) if self._state is not None else None
         record = journal.load() if journal is not None else self._memory.get(job_id)
+        # `load` sets `doubt` if a journal exists but is damaged, and returns no record then.
         is_doubtful = journal is not None and bool(journal.doubt)
         machine = self._new_machine(job_id, self._settings, record, is_doubtful)
         publish = functools.partial(self._publish, job_id, self.streams.begin(job_id))

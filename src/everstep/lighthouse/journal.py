@@ -224,6 +224,7 @@ def _file_name(job_id: str) -> str:
     name = quote(job_id, safe="")
     if len(name) > _FILE_NAME_BYTES_MAX or name != name.lower():
         digest = hashlib.blake2b(job_id.encode(), digest_size=12).hexdigest()
+        # Cutting 40 more characters leaves room for the digest and the fixed parts of the name.
         name = f"{name[: _FILE_NAME_BYTES_MAX - 40].lower()}+{digest}"
     return f"job-{name}.journal"
 

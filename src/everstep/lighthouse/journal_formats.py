@@ -105,6 +105,7 @@ def _last_frame(body: bytes) -> bytes:
     at = 0
     while len(body) - at >= _FRAME_HEADER_1.size:
         length, length_checksum, checksum = _FRAME_HEADER_1.unpack_from(body, at)
+        # The length, in the frame's first four bytes, has a 32-bit checksum of its own.
         if xxhash.xxh3_64_intdigest(body[at : at + 4]) & 0xFFFFFFFF != length_checksum:
             if body[at:].strip(b"\0"):
                 raise Unreadable("it is damaged: the checksum of a length is wrong")
@@ -115,6 +116,7 @@ def _last_frame(body: bytes) -> bytes:
         payload = body[begin:at]
         if xxhash.xxh3_64_intdigest(payload) == checksum:
             last = payload
+        # A wrong checksum is tolerated only in the last frame, which a crash may have torn.
         elif at < len(body):
             raise Unreadable("it is damaged: the checksum of a record is wrong")
     if last is None:

@@ -73,6 +73,7 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     yield "loss", of_job, summary["loss"]
     yield "goodput", of_job, summary["goodput"]
     yield "failures_total", of_job, job["failures"]
+    # "missing" is the time lost to absent groups, and "disturbed" that lost to failures and waits.
     for account in ("training", "missing", "disturbed"):
         yield "seconds_total", of_job | {"account": account}, job["pace"]["time"][f"{account}_s"]
 
@@ -83,6 +84,7 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     yield "steps_per_second", of_job, summary["steps_per_s"]
     yield "seconds_since_step", of_job, summary["step_s_ago"]
     yield "seconds_since_checkpoint", of_job, summary["saved_s_ago"]
+    # `doors` has the voting nodes' addresses, beginning with the node that runs this lighthouse.
     for place, door in enumerate(job["doors"]):
         yield "voter_leads", of_job | {"address": door}, int(place == 0)
     for group in present:

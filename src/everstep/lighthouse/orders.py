@@ -3,7 +3,9 @@
 An *agent* is a node's `everstep run`. An *order* tells an agent to kill, restart or end a group's
 workers. Orders go only to agents that have reported how they were started
 (core/status/node_news.py). An *outsider* is a group outside of the *quorum*, the set of groups that
-train together.
+train together. A *link* is an agent's connection for one group, and is identified by a number. To
+*drain* a group is to make it leave the job. In a job without replica groups, the group's name is
+the empty string.
 """
 
 import asyncio
@@ -30,8 +32,10 @@ class Orders:
     """Sends orders to the agents of one job. Use it on the server's loop only."""
 
     def __init__(self, send: Send) -> None:
+        # What the agents have reported, and the links of each group.
         self.book = NodeBook()
         self._send = send
+        # The timer of `job_ended`.
         self._sweep: asyncio.TimerHandle | None = None
         # For each drained group, the timer of `watch_drain`.
         self._drains: dict[str, asyncio.TimerHandle] = {}
@@ -48,6 +52,7 @@ class Orders:
         self.book.heard(link, news, now)
         if news.stall is None or not news.stall.is_overdue:
             return
+        # If the group hangs, this is its name and the link of the node that is to blame.
         hung = self.book.link_of_hung(link, now)
         if hung is not None and hung[1] == link:
             self._send(Order(OrderKind.END_HUNG, hung[0]), [link])
@@ -74,6 +79,7 @@ class Orders:
         if self.book.is_stopped:
             raise LookupError(f"{STOPPED}: run its command again to go on")
         why = "an operator restarts it"
+        # An agent that has ended this group can still be reached over the link of another group.
         if not self.book.links_of(name) and (links := self.book.links_that_had(name)):
             self._send(Order(OrderKind.RESTART, name, why), links)
             return f"{_named(name)}: starting again, with all restarts given back"
@@ -102,8 +108,9 @@ class Orders:
     def watch_drain(self, name: str, look: Callable[[], Status | None], grace_s: float) -> None:
         """Start a timer that ends a drained member, if it is still there and holds no state.
 
-        A group that runs along and hangs drops out of the quorum, and never reaches the boundary at
-        which it would leave.
+        A group may hang while it follows the steps and still copies the state. It then drops out of
+        the quorum, and never reaches the step boundary at which it would leave. `look` returns the
+        job's current status.
         """
         links = self.book.links_of(name)
 
@@ -146,6 +153,8 @@ class Orders:
         # Once the members have left, they may still be writing the last checkpoint.
         are_saving = status["ended"]
         for name in self.book.groups():
+            # A plain script has no Manager, so it will not end by itself. Agents report a step only
+            # for such scripts. The workers of a job without replica groups are treated the same.
             is_plain = status["agents"]["groups"][name]["step"] is not None or not name
             if is_plain:
                 order = Order(OrderKind.END, name, STOPPED)
@@ -162,6 +171,8 @@ class Orders:
         timer fires before the grace period ends.
         """
         self.close()
+        # PATIENT_SHARE is the fraction of the grace period that a leaving group waits. The timer
+        # takes half of the rest.
         after_s = (1 - PATIENT_SHARE) * grace_s / 2
         self._sweep = asyncio.get_running_loop().call_later(after_s, self._end_outsiders, look)
 
@@ -210,6 +221,7 @@ def _check_that_others_hold_the_state(name: str, status: Status) -> None:
         row["replica_id"] == name and row["connected"] and row["holds_state"]
         for row in status["members"]
     )
+    # The "missed" groups are those that the job waits for, because they may hold its state.
     may_hold_more = name in _strangers(status) | {row["group"] for row in status["missed"]}
     if may_hold_more or (is_holder and not holders - {name}):
         raise LookupError(

@@ -71,7 +71,8 @@ class RendezvousServer:
         self._rendezvous_of: dict[int, Rendezvous] = {}
         # Every rendezvous, by job and group.
         self._open: dict[tuple[str, str], Rendezvous] = {}
-        # For each job, the objects that are shared by the rendezvous of all its groups.
+        # For each job, what the rendezvous of all its groups share: the nodes that are excluded,
+        # and the groups that lack nodes (*vacancies*).
         self._shared: dict[str, tuple[Exclusions, Vacancies]] = {}
         # For each link, the workers that its agent reported last.
         self._running: dict[int, WorkersRunning] = {}
@@ -121,7 +122,10 @@ class RendezvousServer:
         exclusions.admit(node)
 
     def stop_seating(self, job_id: str, why: str) -> bool:
-        """Tell the nodes of `--replica-groups auto` of a stop. Return False if there are none."""
+        """Tell the nodes of `--replica-groups auto` of a stop. Return False if there are none.
+
+        *Seating* is the assignment of these nodes to replica groups.
+        """
         seating = [
             rendezvous
             for (job, _), rendezvous in self._open.items()
@@ -192,8 +196,10 @@ class RendezvousServer:
                 self._end(link, found)
                 return
             rendezvous = self._rendezvous_of[link] = found
+            # `open_links` is a dict that serves as an ordered set.
             rendezvous.open_links[link] = None
-            # Register the agent with the job before it has workers, so that it gets each Incident.
+            # Register the agent with the job before it has workers, so that it gets each Incident,
+            # a line that every node writes into its log.
             self._hear_agent(link, WorkersRunning(()))
             self._jobs.orders(self._job_of[link]).book.came(link, message.group, message.node)
         elif (
@@ -258,8 +264,10 @@ class RendezvousServer:
             heartbeat_timeout_s=self._settings.node_timeout_s,
             link_grace_s=self._settings.link_grace_s,
         )
-        # Nodes that live come back in the first seconds of the job here. A group whose first node
-        # connects later has no others to wait for, unless that node names an earlier round.
+        # `returned_at` is when this lighthouse restored the job from its saved record. Nodes that
+        # are alive reconnect within seconds of that, so the rendezvous waits for them
+        # (`is_return`). A group whose first node connects later has no others to wait for, unless
+        # that node names an earlier rendezvous round.
         returned_at = self._jobs.returned_at.get(job_id)
         if returned_at is not None and time.monotonic() < returned_at + config.return_timeout_s:
             config = msgspec.structs.replace(config, is_return=True)

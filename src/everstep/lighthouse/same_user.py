@@ -25,6 +25,7 @@ def is_of_this_user(request: web.Request) -> bool:
     # resolves to this machine (DNS rebinding). The Host header then still names that site.
     if request.transport is None or not _names_loopback(request.headers.get("Host", "")):
         return False
+    # If another agent relays the connection, the socket is that agent's, and the client is unknown.
     if isinstance(request.protocol, Connection) and request.protocol.is_relayed:
         return False
     theirs = request.transport.get_extra_info("peername")

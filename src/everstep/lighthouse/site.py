@@ -120,6 +120,7 @@ class Site:
                     self._task = asyncio.get_running_loop().create_task(self._keep_fresh())
                 news = self._news
                 await write(response, b"data: %s\n\n" % self._newest[job_id])
+                # All streams share this future, so cancelling one stream must not cancel it.
                 await asyncio.shield(news)
         except (ConnectionError, asyncio.TimeoutError):
             # The reader went away, or does not read.
@@ -153,6 +154,7 @@ class Site:
         if job_id:
             return msgspec.json.encode(self._jobs.summary(job_id, ROWS_MAX))
         names = self._jobs.names()
+        # The list shows no single groups, so each summary has 0 rows.
         jobs = [self._jobs.summary(name, 0) for name in names[:JOBS_MAX]]
         return msgspec.json.encode(
             {"jobs": [job for job in jobs if job is not None], "count": len(names)}

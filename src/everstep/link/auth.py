@@ -61,7 +61,7 @@ class Answer(msgspec.Struct, frozen=True, tag="answer"):
 
 
 class Accepted(msgspec.Struct, frozen=True, tag="accepted"):
-    """The server accepts the client, and gives its own proof. The client may now send Hello."""
+    """The server accepts the client, and gives its own proof. This ends the handshake."""
 
     mac: str = ""
     # With failover, the HOST:PORT of each agent that forwards to this lighthouse. The first is the

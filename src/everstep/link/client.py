@@ -31,8 +31,8 @@ from everstep.net.peer_auth import tune
 # The pause between connection attempts begins at RETRY_FIRST_S and doubles up to RETRY_MAX_S.
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
-# The maximum pause with several lighthouses. It is shorter, since the next leader may have to
-# handle a failure at once.
+# The maximum pause with several lighthouses. It is shorter, since the one that takes over may have
+# to handle a failure at once.
 RETRY_MAX_OF_SEVERAL_S = 0.25
 # After a link that has lived this long, the pauses begin at RETRY_FIRST_S again.
 STABLE_S = 1.0
@@ -116,6 +116,7 @@ class LinkClient(Generic[MessageT]):
         self._wake = asyncio.Event()
         self._connecting: asyncio.Task[None] | None = None
         self._is_stopping = False
+        # The descriptor of the socket of the link that was opened last, or -1.
         self._fd = -1
         # This host's address on the link that was opened last.
         self.local_host = ""
@@ -235,6 +236,7 @@ class LinkClient(Generic[MessageT]):
         delay = RETRY_FIRST_S
         delay_max = RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
+        # `trust` returns None unless `tls_ca` is set. True then selects the default TLS checks.
         connector = aiohttp.TCPConnector(ssl=trust(self._target) or True, force_close=True)
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
             while not self._is_stopping:
@@ -295,6 +297,7 @@ class LinkClient(Generic[MessageT]):
         if until is not None:
             limit = min(limit, max(LAST_DIAL_S, until - time.monotonic()))
         websocket = await asyncio.wait_for(dial(session, self._target, self._note_doors), limit)
+        # `tune` sets the socket's TCP options, and returns its descriptor.
         self._fd = tune(websocket.get_extra_info("socket"))
         self.local_host = (websocket.get_extra_info("sockname") or ("",))[0]
         detail = "closed by this process"
@@ -368,6 +371,7 @@ class LinkClient(Generic[MessageT]):
         outbox = self._outbox = collections.deque()
         self._ending = asyncio.get_running_loop().create_future()
         if self._is_stopping:
+            # `close` was called while this link was connecting, so end the link at once.
             self._begin_stop()
         self._wake.clear()
         self._was_open = True

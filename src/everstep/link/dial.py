@@ -112,9 +112,12 @@ async def dial(
             dialling for dialling in diallings if dialling.done() and dialling.exception() is None
         ]
         websockets, answers = zip(*(leader.result() for leader in leaders), strict=True)
+        # Several doors may lead to one lighthouse. Each answer lists first the door of the agent
+        # that runs the lighthouse, so that door identifies it.
         is_one = len(leaders) == 1 or all(
             answer.doors and answer.doors[0] == answers[0].doors[0] for answer in answers
         )
+        # Keep the first connection if all have reached the same lighthouse, and otherwise none.
         for websocket in websockets[1:] if is_one else websockets:
             await websocket.close()
         if not is_one:

@@ -2,6 +2,7 @@
 
 An *agent* is a node's `everstep run`. Agents tell jobs apart by their endpoints, which they compare
 as text (core/failover/council.py). But `node0`, `node0.example.com` and `10.0.0.1` may be one host.
+A *letter* is a message between agents. One whose body is a View lists its sender's endpoints.
 
 Both sides' names are resolved only when they are compared. An address that was resolved at the
 job's start could belong to another job's machine by now, as the address of a pod does.
@@ -53,6 +54,7 @@ class EndpointNames:
         if await _resolved(self._own) & await _resolved(view.endpoints):
             respelled = msgspec.structs.replace(view, endpoints=(*view.endpoints, *self._own))
             self._deliver(msgspec.structs.replace(letter, body=respelled))
+        # While this task lives, `compare` starts no other for the same endpoints.
         await asyncio.sleep(AGAIN_S)
 
 

@@ -135,7 +135,7 @@ class GroupClient:
         self._thread.join()
 
     def _fds(self) -> list[int]:
-        """List the socket for the fork guard, without taking a lock."""
+        """List the socket that a forked child must release (net/fork_guard.py). Takes no lock."""
         sock = self._sock
         fd = sock.fileno() if sock is not None else -1
         return [fd] if fd >= 0 else []
@@ -210,6 +210,7 @@ class GroupServer:
         self._server: FrameServer[ToLeader] | None = None
         # This has the rank of each follower that is connected.
         self._ranks: dict[Connection, int] = {}
+        # The name of each follower's process, by rank.
         self._workers: dict[int, str] = {}
         # The releases of Everstep that the followers run.
         self.releases: set[str] = set()
@@ -272,6 +273,8 @@ class GroupServer:
             rank = _introductions.decode(about).rank
             return 0 < rank < self._size and rank not in self._ranks.values()
         return False
+
+    # ---- what the FrameServer calls, on the channel's thread
 
     def on_connect(self, connection: Connection) -> None:
         said = _introductions.decode(connection.about)

@@ -52,6 +52,7 @@ def last_seen_at(url: str, job_id: str) -> KnownNodes | None:
     # If the folder is unusable, no agent can have written into it.
     with contextlib.suppress(ConfigError):
         for known in map(_read, local_lighthouses.newest_files("*.nodes")):
+            # When a job ends, its file stays, but its voters are removed from it.
             is_running = known is not None and known.job_id == job_id and bool(known.voters)
             if known is not None and is_running and given & {*known.endpoints, *known.voters}:
                 return known

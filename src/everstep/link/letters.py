@@ -50,6 +50,7 @@ LETTER_BYTES_MAX = 64 << 20
 UNSENT_BYTES_MAX = 1 << 20
 # At most this many letters are queued while a connection is being made. Older ones are dropped.
 WAITING_MAX = 8
+# If more incoming connections than this are not authenticated yet, the oldest is aborted.
 HANDSHAKES_MAX = 1024
 
 _CALLER = b"everstep caller"
@@ -75,6 +76,7 @@ class Letters:
     ) -> None:
         self._badge = Badge(secret=token or b"", purpose="failover", about=job_id.encode())
         self._deliver = deliver
+        # The authenticated connections.
         self._proven: set[_Connection] = set()
         # The incoming connections that are not authenticated yet. The oldest comes first.
         self._unproven: dict[_Connection, None] = {}
@@ -162,6 +164,7 @@ class Letters:
         self.reasons[address] = (
             "the connection closed" if isinstance(error, EOFError) else why(error)
         )
+        # The flag is set if the host has answered, which proves that no agent of this job is there.
         self._deliver(NoAnswer(address, is_foreign or isinstance(error, ConnectionRefusedError)))
 
     # ---- the listener
@@ -209,6 +212,7 @@ class Letters:
                 connection.heard_at = time.monotonic()
                 received += data
                 while letter := frames.take_message(received, _decoder, LETTER_BYTES_MAX):
+                    # This is only a check: it raises ValueError for a malformed address.
                     host_and_port(letter.sender.address)
                     addresses.add(letter.sender.address)
                     self._routes[letter.sender.address] = connection

@@ -87,6 +87,8 @@ def _tokens_for(here: LocalLighthouse, given: bytes | None) -> list[bytes]:
         with contextlib.suppress(ConfigError):
             tokens.append(job_token(token_file=here.token_file))
     elif here.is_private:
+        # The lighthouse listens on loopback only, and uses the token that Everstep has made for
+        # this user's local jobs.
         tokens.append(local_lighthouses.own_token().encode())
     return [token for token in dict.fromkeys([*tokens, given]) if token is not None]
 

@@ -106,9 +106,11 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
     The entries of lighthouses that do not answer are removed.
     """
     found: dict[object, LocalLighthouse] = {}
+    # Entries are named after ports. A report's name may begin with a digit, but ends in ".html".
     for path in sorted(_folder().glob("[0-9]*[0-9]")):
         here = _read(path)
         if here is not None and _answers(here.url):
+            # Under failover each agent of a job has an entry. Only the first of them is returned.
             found.setdefault((here.job_id, here.endpoints or here.url), here)
         elif here is not None:
             path.unlink(missing_ok=True)

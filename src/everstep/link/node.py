@@ -84,7 +84,7 @@ class NodeClient:
     - `vouch(worker)` returns the state of the worker's process: a letter as in /proc, or "" if the
       process is gone.
     - `on_incident(incident)` is called for each failure in the job.
-    - `on_order(order)` gets an operator's orders, if `spec.launched` is set.
+    - `on_order(order)` gets an operator's orders, if `spec.launched` is set, as by `everstep run`.
     - `show_logs()` returns the end of what the workers have written. It may block.
 
     All callbacks but `show_logs` run on the link's thread, and must not block or raise. The
@@ -99,7 +99,7 @@ class NodeClient:
         self.on_order: Callable[[Order], object] = lambda _: None
         self.show_logs: Callable[[], str] = lambda: ""
         self._changed = threading.Condition()
-        # The condition's lock guards the machine and the fields below it.
+        # The condition's lock guards this state machine and the fields below it.
         self._machine = NodeMachine(group, spec)
         self._client: LinkClient[ToNode] = LinkClient(target, self, codec.decode_to_node)
         self._beating: asyncio.Task[None] | None = None
@@ -169,6 +169,7 @@ class NodeClient:
                 if host is not None:
                     self._host(host, open_store)
                     continue
+                # `_wait_max_s` is None unless the link is lost, and raises if that lasts too long.
                 has_news = self._changed.wait(min(SAY_AFTER_S, self._wait_max_s() or SAY_AFTER_S))
                 if not has_news and not has_warned:
                     has_warned = self._say_who_is_missing()
@@ -181,6 +182,7 @@ class NodeClient:
         spec = self._machine.spec
         if not self.is_open:
             return False
+        # With `any_group`, the lighthouse may send this node to any group that lacks a node.
         if spec.any_group and spec.max_nodes == 1:
             _say_spare()
         elif spec.any_group:
@@ -370,6 +372,7 @@ class NodeClient:
         Any thread may call this, and it never blocks.
         """
         with self._changed:
+            # `send` returns "" if it has queued the message, and otherwise why it has dropped it.
             return self._machine.is_registered and not self._client.send(NodeHeartbeat(news))
 
     def _answer_logs(self, number: int) -> None:

@@ -34,6 +34,7 @@ from everstep.settings.receiver import Receiver
 SEND_S = 20.0
 # A notification that has failed is sent again after these pauses.
 RETRY_PAUSES_S = (2.0, 30.0, 300.0)
+# While this many notifications wait to be sent, further ones are dropped.
 WAITING_MAX = 20
 # Slack cuts longer messages, and Discord refuses them beyond 2000 characters.
 BODY_CHARS_MAX = 3500
@@ -107,6 +108,7 @@ class Sender:
             try:
                 deliver(self._receiver, notification)
             except NotDelivered as error:
+                # A failed first try is repeated even while the Sender closes, without the pause.
                 if error.may_pass and (not is_last_try or pause_s == RETRY_PAUSES_S[0]):
                     self._is_closing.wait(pause_s)
                     continue
@@ -193,7 +195,8 @@ def _post(url: str, content: dict[str, Any]) -> None:
     request = urllib.request.Request(
         parts._replace(netloc=address).geturl(), json.dumps(content).encode(), headers
     )
-    # Nodes often reach the internet through the proxy that `https_proxy` names.
+    # Nodes often reach the internet through the proxy that `https_proxy` names. None makes urllib
+    # use the proxies of the environment, and {} makes it use no proxy.
     proxies = urllib.request.ProxyHandler({} if is_loopback(parts.hostname or "") else None)
     try:
         urllib.request.build_opener(proxies, _NoRedirects).open(request, timeout=SEND_S).close()

@@ -8,6 +8,8 @@
 A subscription yields every event once and in order, also across reconnects. A thread of its own
 reads from the lighthouse, and pauses while the consumer is slow. If the lighthouse has discarded
 the next event meanwhile, the consumer gets a `resync` event, which holds the job's present state.
+
+A *target* holds the URLs of one or more lighthouses, the job's name and the token.
 """
 
 import asyncio
@@ -224,6 +226,7 @@ class Subscription:
     ) -> None:
         self._target = target
         self._urls = collections.deque(target.urls)  # the first is tried next
+        # Without `follow`, the subscription ends instead of waiting for new events.
         self._follow = follow
         self._kinds = frozenset(kinds) if kinds is not None else None
         self._cursor = after
@@ -292,6 +295,7 @@ class Subscription:
             event = await asyncio.to_thread(self._poll)
             if event is None:
                 return
+            # False means that no event has arrived yet.
             if event:
                 yield event
 
@@ -365,6 +369,7 @@ class Subscription:
         url = self._urls[0]
         with contextlib.closing(connect(self._target, url, CONNECT_S)) as connection:
             self._socket = connection.sock
+            # Set the TCP options that detect a dead connection.
             tune(connection.sock)
             connection.sock.settimeout(SILENT_S)
             if self._over.is_set():

@@ -34,13 +34,16 @@ class LongWait:
     since: float
     waited_s: float
     probe_after_s: float
+    # The rank of this group in the quorum. In this file, each rank is a whole replica group.
     rank: int
     # The host and port of each peer, by rank.
     addresses: tuple[tuple[str, int], ...]
 
 
 class PathWatch:
-    """Probes the peers during long waits. It runs on the link's loop until that loop ends.
+    """Probes the peers during long waits.
+
+    It runs on the event loop of the connection to the lighthouse (client.py), until that loop ends.
 
     `waits` returns the collective that this process waits in, if any. `report` gets the ranks
     whose hosts do not answer.

@@ -17,7 +17,8 @@ log = logging.getLogger("everstep.launcher")
 class SeatClient(NodeClient):
     """Asks for a seat. Call `start`, and then `wait_for_seat`.
 
-    The inherited `close` tells all nodes that the training is complete.
+    `world` names the rendezvous in which all nodes of the job meet. The node gets the number
+    `preferred` if that is free. The inherited `close` tells all nodes that training is complete.
     """
 
     def __init__(
@@ -39,6 +40,8 @@ class SeatClient(NodeClient):
             while (seat := self.seat) is None:
                 self._raise_if_refused()
                 self._raise_if_closed()
+                # `_wait_max_s` is None unless the connection to the lighthouse is lost, and raises
+                # if that lasts too long.
                 has_news = self._changed.wait(min(SAY_AFTER_S, self._wait_max_s() or SAY_AFTER_S))
                 if not has_news and not has_warned and self.is_open:
                     has_warned = True

@@ -344,6 +344,7 @@ class _Link:
         self.listener: Any = None
         self.decode: Callable[[bytes], Any] = codec.decode_to_lighthouse
         self.own_host: str = (transport.get_extra_info("sockname") or ("",))[0]
+        # `tune` sets the socket's TCP options, and returns its descriptor, or -1 if it has none.
         self.fd = tune(transport.get_extra_info("socket"))
 
     def write(self, frame: bytes) -> bool:

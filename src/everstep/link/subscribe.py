@@ -81,6 +81,7 @@ def target(
     this uses the one that this user's `everstep run` has started on this machine. Raises
     ConfigError if there is none, or if several match.
     """
+    # The Manager's settings require a group name. Any name will do, since it is not used here.
     settings = manager_settings(
         lighthouse=lighthouse,
         job_id=job_id,
@@ -98,8 +99,10 @@ def target(
         if token is None and url is None and here.token_file:
             token = job_token(token_file=here.token_file)
         url = url or here.url
+        # A private lighthouse listens on loopback only. All those of one user share one token.
         if token is None and here.is_private:
             token = local_lighthouses.own_token().encode()
+        # The settings have the job id "default" if the user has named no job.
         job = here.job_id if job == "default" else job
     if url is None:
         last = "`everstep why` shows how the last one ended"
@@ -140,6 +143,7 @@ def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:
 
 def line(event: JobEvent) -> str:
     """Return an event as one line for people: its local time, its kind and its details."""
+    # The slice cuts the microseconds to milliseconds.
     when = datetime.datetime.fromtimestamp(event.at).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
     words = []
     for name, value in msgspec.to_builtins(event).items():

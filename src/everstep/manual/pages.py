@@ -61,6 +61,7 @@ def look_up(topic: str, width: int) -> str:
 def _pages() -> dict[str, Path]:
     """Return the files by topic: those of the wheel, or else those of the checkout."""
     package = Path(__file__).resolve().parent
+    # In a checkout this package is src/everstep/manual, three levels below the root.
     root = package if (package / "docs").is_dir() else package.parents[2]
     pages = {path.stem.lower(): path for path in root.glob("docs/*.md")}
     if not pages:
@@ -118,6 +119,7 @@ def _is_row(marked: tuple[str, bool]) -> bool:
 
 def _as_list(table: list[str], width: int) -> Iterator[str]:
     """Lay a table out as a list with one cell per line, since its rows would not fit a terminal."""
+    # A table's second line holds only dashes. The slice drops what lies outside the outer bars.
     head, _, *rows = ([cell.strip() for cell in CELL_BORDER.split(row)[1:-1]] for row in table)
     for row in rows:
         filled = [(column, cell) for column, cell in zip(head, row, strict=False) if cell]

@@ -49,6 +49,7 @@ def was_shown_before(error: BaseException) -> bool:
     This applies only before a worker's first step, where every rank tends to raise the same
     exception at every start. If no worker has shown it yet, this call marks it as shown.
     """
+    # This is the worker's progress file, or "" unless the agent wants repeated tracebacks hidden.
     steps_file = show_once_steps_file()
     if not steps_file:
         return False
@@ -61,6 +62,7 @@ def was_shown_before(error: BaseException) -> bool:
     marker = f"{agent_folder()}/{_SHOWN}{digest:08x}"
     try:
         with open(steps_file, "rb") as file:
+            # The file holds binary counters and flags. Any nonzero byte counts as progress.
             has_made_steps = any(file.read())
         if has_made_steps:
             return False

@@ -75,6 +75,8 @@ class Beats:
         self._local = threading.local()
         self._other_threads = 0
 
+        # A Track counts intervals of one kind, and keeps the longest recent one. These two measure
+        # the time between heartbeats, and the time outside of all sections.
         self._between_beats = Track(self.publisher(page.W_BEAT_COUNT))
         self._outside = Track(self.publisher(page.W_OUT_COUNT))
         self._last_beat_at = 0
@@ -161,6 +163,7 @@ class Beats:
         """Return the open sections of all threads."""
         rows = list(self._rows)
         sections = list(rows)
+        # Each row after the first NAMES_MAX stands for a thread's sections that have no own row.
         for shared_row in rows[NAMES_MAX:]:
             sections += list(shared_row.thread.unwatched)
         return [section for section in sections if section.is_open]
@@ -171,6 +174,7 @@ class Beats:
         """Switch to the page `words`, and copy the content of the old page into it."""
         with self._lock:
             # Do not overwrite the new page's magic number, pid, safety factor and step counters.
+            # The slices leave these out, except for the factor, which is put back afterwards.
             factor = words[page.W_FACTOR]
             for part in (slice(page.W_PID + 1, page.W_STEP_PIPE), slice(page.HEADER_WORDS, None)):
                 words[part] = self.words[part]
@@ -179,7 +183,7 @@ class Beats:
 
     @property
     def safety_factor(self) -> float | None:
-        """The safety factor of the agent's settings, or None without an agent."""
+        """The agent's ratio of a learned limit to the longest interval, or None without agent."""
         return self.words[page.W_FACTOR] / page.FACTOR_UNIT or None
 
     def say_over(self, is_over: bool) -> None:
@@ -275,6 +279,7 @@ class Beats:
                 f"{NAMES_MAX} names. Give what repeats one name, without the number of the step"
             )
         if thread.unwatched_row_start is None:
+            # If no row is free, the thread uses the very last one, a dummy that the agent ignores.
             thread.unwatched_row_start = page.UNCOUNTED_ROW_START
             # The last row that the agent reads is reserved for the main thread, which trains.
             rows_max = ROWS_MAX - 1 if thread.number == MAIN_THREAD else ROWS_MAX - 2

@@ -84,7 +84,10 @@ class RankMonitorClient:
         del maximum_timeout_s
         self._maximum = maximum
         self._factor = safety_factor
+        # `_beats` records heartbeats and sections for the agent. `here` is this process's recorder.
         self._beats = here if beats is None else beats
+        # The calculated limits. A key is a section's name, HEARTBEAT, or OUTSIDE for the time
+        # outside of all sections.
         self._timeouts: dict[str, float | None] = {}
         self.is_initialized = False
 
@@ -102,6 +105,7 @@ class RankMonitorClient:
                 "this process has no rank monitor: heartbeats and sections are noted, and nobody "
                 "looks at them"
             )
+        # Undo an earlier `shutdown_workload_monitoring`, so that the agent watches this rank again.
         self._beats.say_over(False)
         if self._timeouts:
             tell_timeouts(self._timeouts)
@@ -166,6 +170,7 @@ class RankMonitorClient:
         observed = self._beats.observed()
         longest = {key: observed[key].longest_s for key in keys if key in observed}
         if self._maximum is not None:
+            # 0 stands for "no interval yet", both in the argument and in the result.
             of_all = self._maximum([longest.get(key, 0.0) for key in keys])
             longest = {key: found for key, found in zip(keys, of_all, strict=True) if found > 0}
         missing = [key for key in keys if key not in longest]

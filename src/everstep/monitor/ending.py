@@ -66,12 +66,14 @@ class Ending:
         if watched.log_fd is not None:
             with contextlib.suppress(OSError):
                 self._unwritten.append((os.dup(watched.log_fd), event.report()))
+        # This is the time that the abort may take, or None if no restartable function is running.
         call_ends_in_s = watched.reader.ask_to_end()
         if call_ends_in_s is None:
             _signal(watched, self._signal)
             wait_s = self._kill_after_s
         else:
             wait_s = call_ends_in_s + ASKED_S
+        # A stopped process can react to the signal or the request only after it is continued.
         _signal(watched, signal.SIGCONT)
         self._kills[hung.rank] = _Kill(time.monotonic() + wait_s, watched)
         return event
@@ -135,6 +137,7 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> tuple[int | None, tuple[tup
     shared memory (page.py). If `hung` shows no waiting, the stack dumps decide. If the dumps are
     inconclusive too, the culprit is None.
     """
+    # `blamed_by` is a rank that has run out of time while it waited for the hung rank.
     if hung.waiting or hung.blamed_by is not None:
         return hung.rank, hung.waiting
     # A rank's verdict is None if its stacks do not tell whether it waits.

@@ -23,11 +23,13 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
     path = error_path()
     if error is None or not path or isinstance(error, KeyboardInterrupt) or not is_failure(error):
         return
-    # A worker leads its process group. Any other process is a child of the script.
+    # A worker is the leader of its POSIX process group. Any other process is a child of the script,
+    # and must not write the worker's file.
     if os.getpid() != os.getpgrp():
         return
     import traceback
 
+    # The time is stored on the exception, so that a later call for it finds the same time.
     raised_at_ns = vars(error).setdefault("_everstep_raised_at", time.time_ns())
     stack = "".join(traceback.format_exception(type(error), error, trace))
     # An exit code says little, so look for the reason for which the script exits.

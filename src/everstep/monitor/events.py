@@ -42,7 +42,7 @@ class ControlRequested(Finding, frozen=True):
 
 
 class RankHung(Finding, frozen=True):
-    """The rank has passed its hard deadline, and is being ended."""
+    """The rank has exceeded the time limit at which it counts as hung, and is being ended."""
 
     # The activity that has exceeded its time limit, with that limit and its start time.
     clock: Clock

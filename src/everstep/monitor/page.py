@@ -46,15 +46,17 @@ W_BEAT_LONGEST = 6
 # The number of intervals outside of all sections, and the longest such interval.
 W_OUT_COUNT = 8
 W_OUT_LONGEST = 9
-# The agent's safety factor (`--ft-safety-factor`), multiplied by FACTOR_UNIT.
+# The agent's safety factor (`--ft-safety-factor`), multiplied by FACTOR_UNIT. A timeout that is
+# derived from past durations is this factor times the longest recent one.
 W_FACTOR = 13
 # How many milliseconds the worker may need to abort a call of its `es.restartable` function. It is
 # 0 if the worker runs no such function.
 W_ENDS_MS = 14
 # The agent sets this word to ask the worker to abort that call. The worker clears it afterwards.
 W_ASKED = 15
-# The next six words belong to step_hook.py. W_STEP_PIPE is the agent's descriptor of the pipe
-# through which it requests stack dumps. It is 0 if the agent does not want steps to be counted.
+# The next six words belong to step_hook.py, which counts a script's optimizer steps and dumps its
+# stacks. W_STEP_PIPE is the agent's descriptor of the pipe through which it requests those dumps.
+# It is 0 if the agent does not want steps to be counted.
 W_STEP_PIPE = 58
 # The pid of the process that counts the steps, and the id of its thread that dumps the stacks.
 W_STEP_PID = 59
@@ -75,6 +77,7 @@ FLAG_OVER = 1
 # This is `nanoseconds << 1 | is_open`: whether the section is open, and when that last changed.
 # It is 0 for a section that has not been used.
 R_SECTION = 0
+# The thread that uses this row, by a number that beats.py assigns. It is not the kernel's id.
 R_THREAD = 1
 R_FLAGS = 2
 # How many durations of this section have been measured, and the longest of them (track.py).

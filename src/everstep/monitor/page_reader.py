@@ -2,6 +2,9 @@
 
 This runs in the agent (`everstep run`). page.py has the page's layout. The result is a View, from
 which core/hangs/hang.py detects hangs. A *section* is a block of the script in `with es.section()`.
+
+The page is an array of 64-bit *words*: a header, and then one *row* for each section name and
+thread. The W_* constants are indexes into the header, and the R_* constants into a row.
 """
 
 from everstep.core.hangs.hang import Section, View
@@ -25,6 +28,7 @@ class PageReader:
 
         Such a process exits by itself when the function cannot be called again.
         """
+        # The word is the time that the rank may need to abort that function, or 0 without one.
         return self._words[page.W_ENDS_MS] > 0
 
     def ask_to_end(self) -> float | None:
@@ -40,6 +44,7 @@ class PageReader:
     @property
     def has_ended_function(self) -> bool:
         """Whether the rank has aborted its restartable function, as `ask_to_end` requested."""
+        # The rank clears W_ASKED once it has done so.
         return self._has_asked_to_end and self._words[page.W_ASKED] == 0
 
     def read(self, state: str = "", cpu_s: float = 0.0) -> View:
@@ -61,6 +66,8 @@ class PageReader:
         passed_ns = 0
         for name, row in zip(self._names, rows, strict=True):
             intervals.append((name, row[page.R_COUNT], row[page.R_LONGEST]))
+            # The lowest bit of this word says whether the section is open, and the other bits when
+            # that last changed. The word is 0 if the section has never been entered.
             if not row[page.R_SECTION]:
                 continue
             instant_ns, is_open = divmod(row[page.R_SECTION], 2)
@@ -122,6 +129,7 @@ def _outside_since(open_sections: list[Section], closed_ns: dict[int, int]) -> f
     """
     if not closed_ns:
         return None
+    # The main thread has the number 0. The others are numbered in the order of their first use.
     training_thread = min(closed_ns)
     if any(section.thread == training_thread for section in open_sections):
         return None

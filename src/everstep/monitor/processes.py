@@ -54,6 +54,7 @@ def stat(path: str) -> list[str]:
     """
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
+            # The name is in parentheses, and may itself contain spaces and parentheses.
             return file.read().rpartition(")")[2].split()
     except OSError:
         return []
@@ -128,6 +129,7 @@ def dump(source: StackSource, deadline: float) -> str:
     has not run by then, the call takes up to STARVED_S longer.
     """
     text = _await(_ask(source.pid, source.fd), deadline, STARVED_S)
+    # Every other process in the rank's process group counts as its child.
     group = in_group(process(source.pid).group)
     children = [pid for pid in group if pid != source.pid]
     for pid in children[:CHILDREN_MAX]:
@@ -147,7 +149,8 @@ def dump_all(sources: Sequence[StackSource], deadline: float) -> list[str]:
 def _ask(pid: int, fd: int) -> _Asked | None:
     """Send the signal. Return None if the process is gone, or cannot show its stacks."""
     if not has_signal(f"/proc/{pid}/status", "SigCgt", STACKS_SIGNAL):
-        # The process has no handler, or none yet, so the signal would kill it.
+        # SigCgt lists the signals that the process catches. It has no handler for this one, or none
+        # yet, so the signal would kill it.
         return None
     from_byte = max(os.fstat(fd).st_size, STACKS_OFFSET)
     asked = _Asked(pid, fd, from_byte, blocking(pid, STACKS_SIGNAL))

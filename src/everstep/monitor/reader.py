@@ -218,6 +218,8 @@ class Monitor:
 
     def _end(self, hung: Hung, now: float) -> Finding:
         ended = self._ending.end(hung, self._ranks)
+        # If the ended rank is itself the cause of the hang, the ranks that waited for it are not at
+        # fault, so their timeouts start again.
         if ended.culprit == ended.rank:
             self._judge.excuse([rank for rank, _ in ended.waiting], now)
         return ended
@@ -260,6 +262,7 @@ class Monitor:
         match said:
             case {"timeouts": dict(timeouts)}:
                 limits = {key: limit for key, limit in timeouts.items() if _is_limit(limit)}
+                # With "adds", the limits are merged into the earlier ones, and else replace them.
                 watched.timeouts = watched.timeouts | limits if said.get("adds") else limits
                 self._judge.set_timeouts(rank, watched.timeouts, time.monotonic())
             case {"action": str(name), "reason": str(reason)} if name in WorkloadAction.__members__:

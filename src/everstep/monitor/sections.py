@@ -1,6 +1,7 @@
 """Implements `with es.section(name):`, which tells the agent when a block begins and ends.
 
-Entering and leaving each write one word into the *page*: memory shared with the agent (page.py).
+Entering and leaving each write one 64-bit word into the *page*: memory shared with the agent
+(page.py). In the page, each section has a *row* of words for each thread that uses it.
 
 `__enter__` and `__exit__` run in every step, so they are kept short, and take no lock. beats.py
 creates the SectionHandles, and explains why signal handlers cannot disturb them.
@@ -44,6 +45,8 @@ class SectionHandle:
         self.thread = thread
         self.is_open = False
         self.opened_at = 0
+        # The Track writes into the row how often the section has run, and its longest recent
+        # duration. The agent derives its hang timeouts from these two numbers.
         self.track = Track(beats.publisher(row_start + page.R_COUNT, row_start + page.R_FLAGS))
         self._times_closed = 0
         # For speed, `Track.note` is called only for a section that lasts longer than `_ceiling`, or
@@ -99,6 +102,7 @@ class UnwatchedSection(SectionHandle):
     def __init__(
         self, beats: "Beats", name: str, shared_row_start: int, thread: "ThreadState"
     ) -> None:
+        # The base class needs a row to write to, so it gets a spare one that the agent ignores.
         super().__init__(beats, name, page.UNCOUNTED_ROW_START, thread)
         self._shared_row_start = shared_row_start
 

@@ -2,7 +2,8 @@
 
 The *agent* is the node's `everstep run` process, and step_probe.py is its side. The count goes into
 the *page*, the memory that is shared with the agent (page.py). Steps do not count as heartbeats, so
-they activate none of the rank monitor's timeouts.
+they activate none of the rank monitor's timeouts. Each W_* constant is the index of a 64-bit word
+in the page.
 
 A thread dumps the stacks while it holds the GIL. A signal handler would dump them without the GIL,
 which may crash a process whose threads are running. Nothing here may ever crash a script.
@@ -44,6 +45,8 @@ def count_steps() -> None:
         return
     counter_pid = words[page.W_STEP_PID]
     is_taken = counter_pid != 0 and os.path.exists(f"/proc/{counter_pid}")
+    # W_STEP_PIPE holds the agent's descriptor of the pipe through which it asks for stacks. It is 0
+    # if the agent does not want steps to be counted.
     if not words[page.W_STEP_PIPE] or is_taken:
         return
     words[page.W_STEP_PID] = os.getpid()
@@ -82,6 +85,7 @@ class _Counter:
 
     def after_step(self, optimizer: object, _args: object, _kwargs: object) -> None:
         stepped = self._stepped
+        # A new step also begins at the very first call, when the set is empty, and when it is full.
         if id(optimizer) in stepped or not 0 < len(stepped) < OPTIMIZERS_MAX:
             stepped.clear()
             self._steps += 1
@@ -103,6 +107,7 @@ class _Counter:
     def _start_thread(self) -> None:
         self._needs_thread = False
         page.show_stacks_on_request()
+        # The page's path is in the agent's /proc/PID/fd, and so is the pipe.
         agent_fds = os.path.dirname(self._page_path)
         # Without the thread, the agent reports a stall without the stacks.
         with contextlib.suppress(OSError, RuntimeError):

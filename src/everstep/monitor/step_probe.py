@@ -1,6 +1,7 @@
 """Lets the agent read a worker's count of optimizer steps, and request the worker's stacks.
 
 step_hook.py is the worker's side. The two share the *page*, a block of shared memory (page.py).
+It begins with *words*, integers whose indexes are the constants `page.W_*`. The stack dumps follow.
 """
 
 import contextlib
@@ -19,6 +20,7 @@ ANSWER_S = 1.0
 SIGNAL_S = 0.2
 # The polling interval while the agent waits for the stacks.
 LOOK_S = 0.005
+# In /proc, these are the states of a process that a signal or a debugger has stopped.
 _STOPPED = ("T", "t")
 
 
@@ -42,6 +44,7 @@ class StepProbe:
             for fd in self._pipe:
                 os.close(fd)
             raise
+        # The worker opens this end of the pipe through /proc, and reads requests for stacks there.
         self._words[page.W_STEP_PIPE] = self._pipe[0]
 
     def close(self) -> None:

@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 log = logging.getLogger("everstep")
 
-# The file holds the first three fields of a Progress. One more byte stands for `has_departed`.
+# The file holds the first three fields of a Progress. If it is one byte longer, `has_departed` is
+# true.
 STEPS = struct.Struct("<QQ?")
 _DONE_OFFSET = STEPS.size - 1
 
@@ -25,9 +26,10 @@ class Progress(NamedTuple):
     steps: int
     # The job's step number at this process's last commit.
     reached: int
-    # The script has left its Manager without an error, and nobody had asked it to.
+    # The script has left its Manager without an error, and its group had not been asked to leave.
     is_done: bool
-    # The group was drained or sent away, so this worker's end does not end the training.
+    # The group was asked to leave the job (drained), or was sent away. So this worker's end does
+    # not end the training.
     has_departed: bool
 
 

@@ -48,8 +48,8 @@ class Track:
         if number <= WARM_UP:
             self._warm_up_ns = max(self._warm_up_ns, duration_ns)
             return NO_CEILING, 0
-        # Threads share the Track of the time outside of sections, and each numbers its own
-        # intervals. The one that has seen the most sets the count.
+        # One Track measures the time outside of `with es.section()` blocks for all threads. Each
+        # thread numbers its own intervals, and the thread that has seen the most sets the count.
         self._count = max(self._count, self._seeded_count + number - WARM_UP)
         self._peak_at = self._peak_at or now
         self._longest_ns = int(faded(self._peak_ns / 1e9, (now - self._peak_at) / 1e9) * 1e9)
@@ -58,7 +58,8 @@ class Track:
             self._peak_at = now
             self._longest_ns = duration_ns
         self._publish(self._count, self._longest_ns, True)
-        # Until there are enough intervals, the agent needs the exact count.
+        # The agent learns a timeout once the count reaches ENOUGH. Until then it needs the exact
+        # count, so every interval must be noted.
         ceiling = self._longest_ns if self._count >= ENOUGH else NO_CEILING
         return ceiling, now + WINDOW_NS
 

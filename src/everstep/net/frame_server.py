@@ -92,6 +92,7 @@ class FrameServer(Generic[_MessageT]):
 
     def poll(self, timeout_s: float | None) -> None:
         """Wait up to `timeout_s` for something to do, and do it. None means no limit."""
+        # Wake up in time for the gate's next deadline, such as the timeout of a handshake.
         gate_s = self._gate.next_s() if self._gate is not None else None
         limits = [limit for limit in (timeout_s, gate_s) if limit is not None]
         for key, events in self._selector.select(min(limits, default=None)):
@@ -101,6 +102,7 @@ class FrameServer(Generic[_MessageT]):
                 self._handle_events(key.data, events)
         if self._gate is None:
             return
+        # The loop above skips the gate's events. The gate is served here, after every wake-up.
         for sock, about in self._gate.admit():
             connection = Connection(sock, about)
             self._selector.register(sock, selectors.EVENT_READ, connection)

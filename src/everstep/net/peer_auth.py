@@ -156,7 +156,7 @@ class Gate:
         return self._epoll.fileno()
 
     def fds(self) -> list[int]:
-        """List all of the gate's sockets, for fork_guard.py."""
+        """List the gate's open sockets. fork_guard.py makes a forked child release them."""
         return [fd for fd in (self._listener.fileno(), *self._visitors) if fd >= 0]
 
     def next_s(self) -> float | None:
@@ -418,6 +418,7 @@ def wait_for(these: Sequence[Call | Gate], timeout_s: float) -> bool:
     # select() would fail for descriptors above 1023.
     poll = select.poll()
     for one in these:
+        # A Call's socket is closed, with descriptor -1, during the pause before it reconnects.
         if one.fileno() >= 0:
             poll.register(one, one.events if isinstance(one, Call) else select.POLLIN)
     return bool(poll.poll(timeout_s * 1e3))

@@ -54,8 +54,9 @@ class FetchReport(msgspec.Struct):
 class Arrival:
     """The place into which a transport writes a peer's state. One thread at a time uses it.
 
-    A transport calls `begin` with one donor's manifest. For each chunk it writes the bytes into
-    `chunk(index)`, and calls `landed`. Then it takes the `state`.
+    A *transport* is the code that moves the bytes, for example over HTTP. It calls `begin` with one
+    donor's manifest. For each chunk it writes the bytes into `chunk(index)`, and calls `landed`.
+    Then it takes the `state`.
 
     The bytes may come from any donor, but all digests must come from the donor of the manifest. The
     states of two donors differ in some bytes, since each has its own random number generators.
@@ -81,6 +82,7 @@ class Arrival:
         # The regions of this member's own state. The key describes the tensors in the region.
         self._own: dict[TensorsOfRegion, torch.Tensor] = {}
         self._own_paths: set[str] = set()
+        # This moves bytes between the host and the GPU. It is None if our state has no GPU tensor.
         self._staging: Staging | None = None
         if expected is not None:
             manifest, sources = lay_out(expected)
@@ -91,6 +93,7 @@ class Arrival:
                 if source.is_cuda and self._staging is None:
                     self._staging = Staging(source.device)
         self._manifest: Manifest | None = None
+        # There are no chunks until `begin` replaces this placeholder.
         self.chunks = Chunks((), 1)
         # The memory that the received bytes are written into: one flat tensor for each region.
         self._regions: list[torch.Tensor] = []
@@ -171,6 +174,7 @@ class Arrival:
     def may_have(self, index: int) -> bool:
         """Return whether this member seems to have the chunk, judging by its first bytes."""
         assert self._manifest is not None
+        # A *sample* is a digest of the chunk's first bytes. It is empty if the manifest has none.
         sample = self._manifest.samples[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
         own = self._own_parts(index, SAMPLE_BYTES) if sample else None
         return own is not None and sample_of(self._readable(own)) == sample
@@ -183,6 +187,7 @@ class Arrival:
         parts = self._parts(index)
         own = self._own_parts(index, self.chunks.size(index))
         self._buffers.pop(index, None)
+        # Nothing is copied if the part is our own memory already, or if `own` is None.
         for part, mine in zip(parts, own or parts, strict=True):
             if part.data_ptr() != mine.data_ptr():
                 part.copy_(mine)
@@ -214,6 +219,7 @@ class Arrival:
             raise RecoveryFailed(
                 f"{len(self._missing)} of {self.chunk_count} chunks have not landed"
             )
+        # `Meshes` rebuilds the peer's DTensors on the device meshes of our own.
         return build(self._manifest, self._tensor, Meshes(self.expected).build)
 
     def discard(self) -> None:

@@ -65,6 +65,7 @@ class ChunkPlan:
         self.primary = -1
         # The digest of each chunk that the joiner has. A held chunk has None until it is checked.
         self.digests: dict[int, bytes | None] = dict.fromkeys(held)
+        # `_left` counts the chunks that are not done yet.
         self._left = self._count = len(chunks)
         self._free = deque(chunk for chunk in chunks if chunk not in self.digests)
         self._unchecked: deque[int] = deque()
@@ -140,6 +141,8 @@ class ChunkPlan:
             self.digests[chunk] = digest
             self._left -= 1
             return True
+        # The chunk differs. If the joiner only held it, any donor may send it. If another donor
+        # sent it, the donors differ in this chunk, and so it must come from the primary.
         was_held = self.digests.pop(chunk) is None
         queue = self._free if was_held else self._only_from_primary
         queue.append(chunk)
@@ -149,7 +152,8 @@ class ChunkPlan:
         """Return a donor whose chunks the idle `donor` would fetch much sooner, or None."""
         number = max(range(len(self._donors)), key=lambda other: self._donors[other].needed_s(now))
         slowest = self._donors[number]
-        # So early, a short stall would look like a slow donor, since it counts for every chunk.
+        # Do not judge a request that has just begun. `needed_s` multiplies the current wait by the
+        # number of remaining chunks, so a brief stall would make the donor look slow.
         if now - slowest.claimed_at < SLOW_S:
             return None
         # A donor that has sent nothing yet is assumed to need a second for each chunk.

@@ -45,8 +45,8 @@ def misfits(
 ) -> str:
     """Return the first few differences as a message, or "" if `theirs` fits `own`.
 
-    `theirs` is a state with TensorNodes in place of tensors. `where` names its source in the
-    message, for example "in the checkpoint". The rules are:
+    `theirs` is a state in which each tensor is only described, by a TensorNode. `where` names its
+    source in the message, for example "in the checkpoint". The rules are:
 
     - Wherever this member has a tensor, the peer's must have the same shape and dtype. Outside the
       model the peer's may have more rows, as a growing buffer of past samples does.
@@ -101,6 +101,8 @@ def _without_later_changes(theirs: object, own: object) -> tuple[object, object]
     """
     if not isinstance(theirs, Mapping) or not isinstance(own, Mapping):
         return theirs, own
+    # A layer counts as changed if the peer has a name in it that this member lacks. In such a layer
+    # only the names that both have are compared.
     changed_layers = {_layer_of(key) for key in theirs if key not in own}
     kept = [key for key in own if key in theirs or _layer_of(key) not in changed_layers]
     return {key: theirs[key] for key in kept if key in theirs}, {key: own[key] for key in kept}
@@ -108,6 +110,8 @@ def _without_later_changes(theirs: object, own: object) -> tuple[object, object]
 
 def _layer_of(key: object) -> str:
     """Return the path of the module that an entry of a state dict belongs to."""
+    # torch's parametrizations move "fc.weight" to "fc.parametrizations.weight.original". The
+    # leading dot makes the search work for the root module too, whose path is empty.
     path, is_parametrized, _ = f".{key}".partition(".parametrizations.")
     return path if is_parametrized else path.rpartition(".")[0]
 
@@ -146,6 +150,7 @@ def _has_grown(theirs: object, own: torch.Tensor) -> bool:
     if own.numel() == 0:
         return True
     has_same_rows = len(theirs.shape) == own.dim() and theirs.shape[1:] == tuple(own.shape[1:])
+    # Slices are compared, because a scalar has no `shape[0]`.
     is_longer = theirs.shape[:1] > tuple(own.shape[:1])
     return has_same_rows and is_longer and theirs.dtype == dtype_name(own.dtype)
 

@@ -1,7 +1,8 @@
 """The joiner's side of a transfer over HTTP. It fetches one state from all its donors at once.
 
 A *joiner* is a replica group that enters the running job. Its *donors* are the members that send it
-the state, cut into *chunks*. Each chunk has a checksum, its *digest*.
+the state, cut into *chunks*. Each chunk has a checksum, its *digest*. The state that a donor offers
+is its *snapshot*, and a *manifest* describes that state's structure.
 
 http_transport.py is the donor's side, and lists the requests. chunk_plan.py decides which donor is
 asked for which chunks. Where donors differ, the bytes of the *primary* donor count. The chunks are
@@ -71,8 +72,9 @@ class _Donor:
 
 
 class Fetch:
-    """One try at fetching a state (a `Fetching`). The first donor that answers is the primary.
+    """One try at fetching a state. The first donor that answers is the primary.
 
+    It implements the protocol `Fetching`. `key` names the transfer, and `token` is the job token.
     Each donor has a thread. `_changed` guards what the threads share, but they move bytes without
     that lock.
     """
@@ -121,6 +123,7 @@ class Fetch:
         - RemoteProtocolError for bytes that no working donor would send.
         - RecoveryFailed if a retry may succeed.
         """
+        # The fork guard makes a forked child, such as a DataLoader worker, release these sockets.
         unguard = guard(self.list_fds)
         threads: list[threading.Thread] = []
         try:
@@ -226,6 +229,7 @@ class Fetch:
         while (work := self._next_work(donor)) is not None:
             chunks = work.chunks
             what = "digests" if work.is_check else "chunks"
+            # The answer has a digest for each chunk. Unless this is a check, it has the bytes too.
             size = len(chunks) * DIGEST_BYTES
             if not work.is_check:
                 size += self._arrival.chunks.size(chunks.start, chunks.stop)
@@ -287,6 +291,7 @@ class Fetch:
                 self._changed.wait_for(lambda: self._is_over, LOOK_S)
         if answer.status != http.HTTPStatus.OK:
             raise RemoteProtocolError(f"{donor.url} answers with status {answer.status}")
+        # The body consists of a digest of the rest, the snapshot's id, and the manifest.
         body = _read(answer, answer.length or 0)
         if xxhash.xxh3_64_digest(body[DIGEST_BYTES:]) != body[:DIGEST_BYTES]:
             raise ConnectionError("the manifest arrived damaged")
@@ -363,6 +368,7 @@ class Fetch:
                 self._arrival.begin(manifest)
                 self._layout = manifest
                 wanted = self._arrival.wanted()
+                # The joiner seems to have these chunks already, judging by their first bytes.
                 held = [chunk for chunk in wanted if self._arrival.may_have(chunk)]
                 self._plan = ChunkPlan(wanted, len(self._donors), held)
                 self._appoint(donor)
@@ -448,6 +454,7 @@ def _ask(
             f"an answer of {answer.length} bytes; at most {bytes_max} are accepted"
         )
     if answer.status != http.HTTPStatus.OK:
+        # Discard the body, so that the connection can take the next request.
         answer.read()
     return answer
 

@@ -78,6 +78,7 @@ class HttpTransport:
         # Maps each joiner's connection to the key that it may ask for, and its serving thread.
         self._joiners: dict[socket.socket, tuple[str, threading.Thread]] = {}
         self._listener: socket.socket | None = None
+        # The gate accepts connections, and admits those that prove that they know the job token.
         self._gate: Gate | None = None
         self._acceptor = threading.Thread(
             target=self._accept, name="everstep-recovery", daemon=True
@@ -96,11 +97,14 @@ class HttpTransport:
             ) from error
         self._token = place.token
         self._gate = Gate(self._listener, Badge(secret=place.token, purpose=PURPOSE))
+        # The fork guard makes a forked child, such as a DataLoader worker, release these sockets.
+        # Otherwise they would stay open after this process has died.
         self._unguard = guard(self.list_fds)
         self._acceptor.start()
         return f"http://{joined((place.host, self._listener.getsockname()[1]))}"
 
     def offer(self, snapshot: Snapshot, transfers: Sequence[Transfer]) -> None:
+        # All transfers of one offer have the same key.
         self._replace((transfers[0].key, snapshot))
 
     def withdraw(self, key: str) -> None:
@@ -122,7 +126,7 @@ class HttpTransport:
         return any(asked == key for asked, _ in tuple(self._joiners.values()))
 
     def read(self, address: str, key: str, arrival: Arrival) -> Fetch:
-        """Return a fetch of what one donor lends under this key."""
+        """Return a fetch of what one donor lends under this key. It writes into `arrival`."""
         return Fetch([address], key, self._token, arrival)
 
     def fetch(self, transfer: Transfer, arrival: Arrival) -> Fetch:
@@ -197,6 +201,7 @@ class HttpTransport:
         while not self._is_closed:
             next_s = self._gate.next_s()
             wait_for([self._gate], STALL_S if next_s is None else next_s)
+            # `about` is the key that the joiner has named in the handshake.
             for sock, about in self._gate.admit():
                 self._admit(sock, about.decode(errors="replace"))
 
@@ -222,6 +227,7 @@ class HttpTransport:
         """Answer one joiner's requests. Each connection runs this on a thread of its own."""
         try:
             suit_one_host(sock)
+            # The constructor answers requests until the connection ends.
             _Requests(sock, key, self)
         except OSError as error:
             # This is normal: a joiner that fetches in pieces (pieces.py) disconnects in every step.

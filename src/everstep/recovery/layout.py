@@ -72,6 +72,8 @@ _INTEGERS_BY_WIDTH = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.i
 def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]]:
     """Return the encoded tree for a manifest, and the state's tensors by path.
 
+    The *tree* is the state with each tensor replaced by its number. A *path* is the keys that lead
+    to a value, joined by dots.
     Raise ConfigError with the path of the first value that cannot be sent. A defaultdict arrives as
     a dict, a torch.Size as a tuple, and a Parameter as a tensor.
     """
@@ -101,7 +103,10 @@ def join(path: str, key: object) -> str:
 
 
 def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tensor]) -> object:
-    """Return the value in a form that MessagePack can encode, and add its tensors to `tensors`."""
+    """Return the value in a form that MessagePack can encode, and add its tensors to `tensors`.
+
+    A type that MessagePack lacks is wrapped by `pack`, with a code such as TUPLE that names it.
+    """
     if depth > DEPTH_MAX - 1 and isinstance(value, _CONTAINERS):
         raise ConfigError(f"{path[:200]}… is nested deeper than {DEPTH_MAX}, or contains itself")
     if value is None or type(value) in (bool, float, bytes):
@@ -109,6 +114,7 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
     if type(value) is int:
         if _INT64_MIN <= value <= _UINT64_MAX:
             return value
+        # This many bytes always leave room for the sign bit.
         length = value.bit_length() // 8 + 1
         return pack(INTEGER, value.to_bytes(length, "little", signed=True))
     if type(value) is str:
@@ -136,6 +142,7 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
         # Two tensors can have the same path, because a key may contain dots.
         while path in tensors:
             path += "'"
+        # `local_of` returns this rank's shard of a DTensor, or all of any other tensor.
         _check_tensor(local_of(value), path)
         tensors[path] = value
         number = len(tensors) - 1
@@ -316,6 +323,7 @@ def _place(number: int, path: str, tensor: torch.Tensor) -> _Placed:
     # A lazy conjugation or negation is only a flag, which the bytes would not show.
     tensor = tensor.resolve_conj().resolve_neg()
     begin = int(tensor.storage_offset()) * tensor.element_size()
+    # This counts the storage's elements from the tensor's first to its last, gaps included.
     covered = 0
     if tensor.numel():
         covered = 1 + sum(
@@ -350,6 +358,7 @@ def _region_of(tied: list[_Placed], region: int, nodes: dict[int, TensorNode]) -
         # This view has gaps (a matrix column, say) and overlaps no other. Send only its elements.
         nodes[first.number] = contiguous_node(first.path, region, first.tensor)
         return first.tensor
+    # The region begins at this byte of the storage. Only a region of several views is aligned.
     base = first.begin if len(tied) == 1 else first.begin - first.begin % _ALIGNMENT
     for placed in tied:
         nodes[placed.number] = placed.node(region, base)

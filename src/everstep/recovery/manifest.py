@@ -109,7 +109,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     # A *sample* for each chunk: the xxh3_64 of its first bytes. Chunks whose samples differ are
     # different. A manifest on disk has no samples.
     samples: bytes = b""
-    # These regions lie on the donor's GPU. A manifest on disk names none.
+    # These regions lie on the sender's GPU. A manifest on disk names none.
     on_gpu: tuple[int, ...] = ()
 
     @property
@@ -144,8 +144,10 @@ class Chunks:
         for begin, end in itertools.pairwise(self._begins):
             is_large = 16 * (end - begin) >= chunk_bytes
             overflows_chunk = end - self._cuts[-1] > chunk_bytes
+            # Begin a new chunk with this region, unless the current chunk is still empty.
             if begin > self._cuts[-1] and (is_large or was_large or overflows_chunk):
                 self._cuts.append(begin)
+            # Cut a region that is longer than one chunk every `chunk_bytes`.
             self._cuts.extend(range(self._cuts[-1] + chunk_bytes, end, chunk_bytes))
             was_large = is_large
         self.count = len(self._cuts) if self.total_bytes else 0
@@ -190,6 +192,7 @@ def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
         _check_header(manifest, limits)
         for node in manifest.tensors:
             _check_tensor(node, manifest.region_bytes)
+        # This builds the tree without data, only to check it: each tensor stays a TensorNode.
         tree = build(manifest)
     except (
         msgspec.MsgspecError,
@@ -262,6 +265,7 @@ def build(
 def _ordered(parts: tuple[dict[str | int, object], object]) -> OrderedDict[str | int, object]:
     values, metadata = parts
     ordered = OrderedDict(values)
+    # torch attaches the attribute `_metadata` to a module's state_dict.
     if metadata is not None:
         ordered._metadata = metadata  # type: ignore[attr-defined]
     return ordered
@@ -284,6 +288,7 @@ def _large_array(parts: tuple[str, tuple[int, ...], object]) -> object:
     numpy = _numpy_for(dtype)
     if isinstance(data, torch.Tensor):
         return data.numpy().view(dtype).reshape(shape)
+    # Broadcasting one element gives the array's size without allocating the array.
     size = numpy.broadcast_to(numpy.empty((), dtype), shape).nbytes
     is_bytes = isinstance(data, TensorNode) and data.dtype == "uint8"
     if not is_bytes or (data.shape, data.strides) != ((size,), (1,)):  # type: ignore[attr-defined]

@@ -86,6 +86,7 @@ class LiveSnapshot(Snapshot):
 
         order = sorted(range(len(sources)), key=position)
         moved_to = {region: number for number, region in enumerate(order)}
+        # The chunk size that gives CHUNKS_WANTED chunks, raised to the next power of two.
         share = 1 << (manifest.total_bytes // CHUNKS_WANTED).bit_length()
         manifest = msgspec.structs.replace(
             manifest,
@@ -98,9 +99,11 @@ class LiveSnapshot(Snapshot):
         )
         regions = [as_bytes(sources[region]) for region in order]
         gpu = next((region.device for region in regions if region.is_cuda), None)
+        # A Snapshot reads from one GPU only, so tensors on another GPU are copied to the host now.
         return cls(manifest, [it if it.device == gpu else it.cpu() for it in regions])
 
     def chunk(self, index: int) -> list[memoryview]:
+        # `_copies` is set if a region is on a GPU. The base class then returns a copy already.
         if self._copies is not None:
             return super().chunk(index)
         return [memoryview(b"".join(map(memory_of, self._parts(index))))]
@@ -137,6 +140,10 @@ class Pieces(Arrival):
     """Receives selected chunks of a state. Each is verified, and then overwrites our own tensors.
 
     A fetch may be aborted at any time. The chunks that have arrived by then stay in place.
+
+    For each of the donor's regions, the base class has the memory that receives it in `_regions`,
+    and our own region of the same layout, or None, in `_mine`. If the two are the same object, the
+    region is received *in place*. `_staging` copies to the GPU, and is None without GPU tensors.
     """
 
     def __init__(
@@ -184,6 +191,7 @@ class Pieces(Arrival):
         self._tensors = tensors_by_region(self._manifest)
 
     def _check(self, theirs: Mapping[str, object]) -> None:
+        # A donor that cannot send its state sends `{REFUSAL: reason}` instead.
         if REFUSAL in theirs:
             raise NotLent(str(theirs[REFUSAL])[:WHY_CHARS_MAX])
         self.unknown_parts = [name for name in theirs if name not in (self.expected or {})]
@@ -258,6 +266,7 @@ class Pieces(Arrival):
 
     def name_of(self, index: int) -> ChunkName:
         pieces = self.chunks.pieces(index)
+        # Tied tensors share a region, and the first of them gives it its name.
         return tuple((self._tensors[region][0].path, low, high) for region, low, high in pieces)
 
     def is_bulk(self, index: int) -> bool:
@@ -293,6 +302,7 @@ class Pieces(Arrival):
         """Return the key of the chunk's bundle (see `lasting`): a parameter and an offset in it."""
         region, low, _ = next(self.chunks.pieces(index))
         parameter = self._role_of(region).parameter
+        # Infinity means "no parameter" (see Role). Such a chunk is a bundle of its own.
         return parameter, index if math.isinf(parameter) else low
 
     def new_regions(self) -> dict[TensorsOfRegion, torch.Tensor]:

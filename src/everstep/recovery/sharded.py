@@ -3,6 +3,9 @@
 Each rank sends its local part, and a description of how the tensor is spread. Rank r of a joining
 group copies from rank r of another group, which has the same part of the same tensor. The joiner
 then builds the tensor on its own mesh.
+
+The description is a ShardedNode in the *manifest*, which is the structure of a state without its
+tensors' bytes.
 """
 
 import sys

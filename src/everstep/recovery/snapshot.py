@@ -1,7 +1,8 @@
 """A state that is ready to be sent to a *joiner*, a replica group that enters the running job.
 
 A snapshot has a *manifest*, which describes the state's structure, and the tensors' bytes, which
-are cut into *chunks* (manifest.py). A *digest* is a chunk's checksum.
+are cut into *chunks* (manifest.py). A *digest* is a chunk's checksum. A *region* is the bytes of
+one tensor, or of several tensors that share memory. A chunk may span several regions.
 
 A snapshot copies nothing: it *lends* the live tensors. These rules keep a reader from accepting a
 chunk that changed while it was read (the idea of a seqlock):
@@ -150,6 +151,7 @@ class SideStream:
 
 def sample_of(pieces: list[memoryview]) -> bytes:
     """Return the digest of a chunk's first bytes. If two samples differ, so do the chunks."""
+    # Each piece has at least one byte, so the first SAMPLE_BYTES pieces are always enough.
     sample = b"".join(piece[:SAMPLE_BYTES] for piece in pieces[:SAMPLE_BYTES])
     return xxhash.xxh3_64_digest(sample[:SAMPLE_BYTES])
 

@@ -17,6 +17,7 @@ UPLOADS_MAX = 4
 class Staging:
     """Moves flat uint8 tensors, the parts of a chunk, between a GPU and the host.
 
+    A chunk has several parts if it spans several tensors of the state.
     Make it on the training thread; any thread may use it. The copies are queued on the training
     thread's stream, so they come after its earlier work and before its later work.
     """

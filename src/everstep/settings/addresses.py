@@ -4,6 +4,9 @@ A request must never go to a host that the user did not mean. The system's resol
 0.0.116.81 and `010.0.0.1` as 8.0.0.1, and it looks `None` up in the search domain. So this module
 reads a bare number as a port on this machine, and accepts as a host only a proper name or a
 complete IP address.
+
+Two names from spelling.py recur here. `bare` strips the blanks and quotes around a text, and
+`Misspelled` is a ValueError whose message tells the user what to write instead.
 """
 
 import contextlib
@@ -116,6 +119,8 @@ def _lighthouse_url(text: str, default_port: int) -> str:
         raise ValueError(text)
     if has_scheme and parts.netloc.isdecimal():
         raise Misspelled(f"on this machine it is {parts.scheme}://{THIS_MACHINE}:{parts.netloc}")
+    # In `::1:8080`, the last number could be a port or the end of the IPv6 address. With four or
+    # more digits it looks like a port, so the user must say which it is.
     before, _, last = parts.netloc.rpartition(":")
     if ":" in before and not before.startswith("[") and last.isdecimal() and len(last) >= 4:
         raise Misspelled("an IPv6 address needs brackets, as in [::1]:29520")
@@ -133,6 +138,7 @@ def _lighthouse_url(text: str, default_port: int) -> str:
 
 def _plain(text: str) -> str:
     """Normalize Unicode as the resolver does, so that a full-width digit counts as a digit."""
+    # U+3002 is the ideographic full stop. It counts as a dot in a host's name, but NFKC keeps it.
     return bare(unicodedata.normalize("NFKC", text).replace("\u3002", "."))
 
 

@@ -98,6 +98,7 @@ class ManagerSettings:
         check_name(
             "replica_group_id (REPLICA_GROUP_ID)", self.replica_group_id, REPLICA_ID_CHARS_MAX
         )
+        # `worker` may be empty, which `check_name` would refuse.
         check_name("EVERSTEP_WORKER", self.worker or "none", WORKER_CHARS_MAX)
         check_count(
             "replica_groups (NUM_REPLICA_GROUPS)", self.replica_groups, 0, REPLICA_GROUPS_MAX
@@ -282,6 +283,7 @@ def manager_settings(
     if address is None:
         address = spelling.variable(env, "EVERSTEP_LIGHTHOUSE") or None
     named = "lighthouse" if lighthouse is not None else "EVERSTEP_LIGHTHOUSE"
+    # This is the path of the file with the certificate authorities to trust.
     authorities = tls_ca if tls_ca is not None else spelling.variable(env, "EVERSTEP_TLS_CA")
     if address is None and spelling.variable(env, "TORCHFT_LIGHTHOUSE"):
         raise ConfigError(

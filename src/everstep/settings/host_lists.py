@@ -30,6 +30,7 @@ def scheduled_hosts(environ: Mapping[str, str], endpoint_host: str, nodes: int) 
 
 def _slurm_hosts(text: str) -> Iterator[str]:
     """Expand a list such as `gpu[01-03,7],rack[1-2]n5`."""
+    # Split the list at the commas that are outside of brackets.
     for pattern in re.findall(r"(?:[^,\[]|\[[^\]]*\])+", text):
         yield from _expanded(pattern)
 
@@ -44,6 +45,7 @@ def _expanded(pattern: str) -> Iterator[str]:
         first, _, last = each.partition("-")
         for number in range(int(first), int(last or first) + 1):
             for rest in _expanded(after):
+                # Keep leading zeros: each number has at least as many digits as the range's first.
                 yield f"{before}{number:0{len(first)}}{rest}"
 
 
@@ -51,6 +53,7 @@ def _sibling_pods(endpoint_host: str, nodes: int) -> Iterator[str]:
     """Derive the other pods' names from pod 0's (indexed Job, JobSet, StatefulSet, PyTorchJob)."""
     pod, dot, domain = endpoint_host.partition(".")
     if pod.endswith("-master-0"):
+        # A PyTorchJob has one master pod, and numbers its other pods from worker-0 on.
         stem = pod.removesuffix("master-0") + "worker-"
         yield from (f"{stem}{number}{dot}{domain}" for number in range(nodes - 1))
     elif pod.endswith("-0"):

@@ -33,6 +33,7 @@ class Receiver:
 
 def receiver(text: str, where: str = "--notify") -> Receiver | None:
     """Parse the text. Return None if it is empty or "off", and raise ConfigError if invalid."""
+    # `spelling.trimmed` strips the blanks around a text, and `spelling.bare` strips quotes too.
     bare = spelling.bare(text)
     if bare.lower() in ("", spelling.OFF, "none", "null"):
         return None
@@ -51,7 +52,8 @@ def receiver(text: str, where: str = "--notify") -> Receiver | None:
             "'mail -s everstep ADDRESS'"
         )
     # Quotes around a whole command are left over from an env file, and are removed. They stay if
-    # they quote the path of a program.
+    # they quote the path of a program. A text counts as quoted once if its first character, the
+    # quote, occurs exactly twice. For a text without quotes, both choices below are the same.
     is_quoted_once = spelling.trimmed(text).count(spelling.trimmed(text)[0]) == 2
     is_one_program = "/" in bare.partition(" ")[0]
     return Receiver(

@@ -69,6 +69,8 @@ class RendezvousConf:
     ) -> NodeSpec:
         """Return the description that this node sends to the lighthouse.
 
+        `node_id` names the node, unless `--rdzv-conf` does, and `nonce` names its process.
+
         Raises ConfigError if `ranks` is unknown, or cannot work with the way the node was started.
         """
         min_nodes, max_nodes = nodes
@@ -130,7 +132,11 @@ def scheduled(environ: Mapping[str, str]) -> NodeNumber:
 
 
 def _policy(name: str, node: NodeNumber, nodes_max: int) -> RankPolicy:
-    """Return how nodes get their ranks. `name` is the value of `--rdzv-conf ranks`, or ""."""
+    """Return how nodes get their ranks. `name` is the value of `--rdzv-conf ranks`, or "".
+
+    With INFRASTRUCTURE the scheduler's numbers order the nodes. With PREVIOUS the surviving nodes
+    keep their ranks, and new ones fill the gaps. A *spare* is a node beyond `nodes_max`.
+    """
     if not name:
         is_numbered = node.is_default and node.number is not None and node.number < nodes_max
         has_spares = node.tasks > nodes_max

@@ -178,6 +178,7 @@ def flag(text: str) -> bool:
 def number(text: str) -> float:
     """Read a finite number, 0 or more, with a decimal point or a decimal comma."""
     digits = bare(text)
+    # A number such as `1,500` is ambiguous: it could mean 1500 or 1.5.
     if re.fullmatch(r"[1-9]\d{0,2},\d{3}", digits):
         raise Misspelled(f"write {digits.replace(',', '')} or {digits.replace(',', '.')}")
     found = float(digits.replace(",", "."))
@@ -205,6 +206,7 @@ def seconds(text: str) -> float:
 def _with_units(text: str) -> float:
     """Add up parts such as `1h`, `30 min` and a last bare number. Larger units come first."""
     part = re.compile(r"([\d.,]+)\s*([a-z]*)\s*")
+    # The text is invalid if anything is left after all its parts are removed.
     if len(text) > SHOWN_CHARS_MAX or part.sub("", text):
         raise ValueError(text)
     sizes = {unit: size for size, units in UNITS.items() for unit in units}

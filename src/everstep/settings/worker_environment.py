@@ -37,7 +37,8 @@ _PREFIXES_OF_THE_JOB = ("TORCHELASTIC_", "PET_", "EVERSTEP_")
 def monitor_paths() -> tuple[str, str] | None:
     """Return the paths of the rank monitor's shared memory (the page), and of the pipe to it.
 
-    Returns None if this process has no monitor.
+    The rank monitor is the part of the agent that watches this worker for hangs. Returns None if
+    this process has no monitor.
     """
     page, comma, wake = os.environ.get("EVERSTEP_MONITOR", "").partition(",")
     return (page, wake) if comma and page and wake else None

@@ -44,6 +44,7 @@ TIMEOUT_BASE_S = 60.0
 TIMEOUT_BYTES_PER_S = 10e6
 # A warning is logged when a checkpoint that is due has waited this long for the previous one.
 SAY_BEHIND_S = 10.0
+# The name under which the hang detection sees the time that the script spends on a save.
 SECTION = "everstep:checkpoint"
 # The reason for a failed save travels in every heartbeat, and is cut to this length.
 FAILURE_CHARS_MAX = 400
@@ -148,9 +149,11 @@ class Checkpointer(Checkpoints):
         session = secrets.token_hex(8)
         has_probe = rank == 0 and self._write_probe(session)
         offer = msgspec.msgpack.encode((session, self._storage.url, has_probe))
+        # Every rank adopts the values of rank 0.
         self._session, url, has_probe = msgspec.msgpack.decode(self._exchange("folder", offer)[0])
         if has_probe and rank > 0:
             self._find_probe(url)
+        # This is a barrier. Rank 0 may delete the probe file only after every rank has seen it.
         self._exchange("folder found", b"")
         if has_probe and rank == 0:
             with contextlib.suppress(StorageFailed):
@@ -215,12 +218,14 @@ class Checkpointer(Checkpoints):
             lineage.step if is_expected else None,
         )
         if resumed is None:
+            # `saved_job` is the job's name in its checkpoints. Later starts inherit it from them.
             self.saved_job = ownership.history
             self._say(
                 "the job begins at step %d: %s has no checkpoint", lineage.step, self._storage.url
             )
             self._take_over(ownership, lineage.step, is_resumed=False)
             return None
+        # The proof holds the checkpoint's digests and the job's name. Earlier releases wrote none.
         proof = resumed.checkpoint.proof
         self.saved_job = files.EARLIER_RELEASE if proof is None else proof.job
         self._saved_step, self.saved_at = resumed.step, time.monotonic()
@@ -235,6 +240,7 @@ class Checkpointer(Checkpoints):
         return resumed.step, resumed.state
 
     def _take_over(self, ownership: Ownership, step: int, *, is_resumed: bool) -> None:
+        """Claim the folder for this history. Warn if a former owner has saved a later step."""
         if self._rank > 0:
             return
         try:
@@ -282,6 +288,7 @@ class Checkpointer(Checkpoints):
         return self._writer
 
     def _exchange(self, name: str, value: bytes) -> list[bytes]:
+        """Wait until all ranks of this group have called this. Return their values, by rank."""
         ranks = self._engine.live_state.ranks
         assert ranks is not None
         return ranks.exchange(f"checkpoints {name}", value)
@@ -315,6 +322,7 @@ class Checkpointer(Checkpoints):
         return False
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:
+        # `is_first` is True in the one group that writes the checkpoints.
         self._step = step if is_first else None
         if is_due:
             self._behind_since, self._due_at = None, time.monotonic()
@@ -366,6 +374,7 @@ class Checkpointer(Checkpoints):
     def _begin_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
         assert self._step is not None
         assert self._writer is not None
+        # If the previous save still runs, the new one gets it as `previous` and waits for it.
         previous = self._save
         if previous is not None and previous.is_over:
             self._given_up = self._given_up + 1 if previous.was_given_up else 0
@@ -411,9 +420,12 @@ def _check_time(name: str, value: object, most: float) -> None:
 @contextlib.contextmanager
 def _not_a_hang() -> Iterator[None]:
     """Tell the rank monitor that the block has its own timeout, and must not count as a hang."""
+    # `here` reports this process's progress to the monitor. `is_judged` exempts the section from
+    # the time limits that the monitor learns.
     here.describe(SECTION, is_judged=True)
     try:
         with here.section(SECTION):
             yield
     finally:
+        # Otherwise the monitor would measure the time outside of all sections from this moment.
         here.put_away((SECTION,))

@@ -28,6 +28,7 @@ def let_dcp_omit_keys(beside: str) -> None:
 
 @functools.cache
 def _extend(planner: Any, marker: str) -> None:
+    """Patch the planner class. The cache keeps a repeated call from patching it again."""
     set_up = planner.set_up_planner
 
     @functools.wraps(set_up)

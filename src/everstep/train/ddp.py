@@ -89,9 +89,11 @@ class DistributedDataParallel(torch.nn.Module):
             self._save_state = flat.state_dict
             self._load_state = flat.load_state_dict
         engine.register(name, self._save_state, self._load)
+        # The part "trained" records which parameters require a gradient.
         for suffix, part in (("buffers", self._reducer.buffers.all), ("trained", self._reducer)):
             engine.register(f"{name}.{suffix}", part.state_dict, part.load_state_dict)
         engine.modules.add(name, self._reducer)
+        # With tensor parallelism, all ranks of the group must get the same samples.
         engine.modules.share_batches |= is_tensor_parallel(module)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
@@ -154,6 +156,7 @@ class DistributedDataParallel(torch.nn.Module):
             return
         # `copy.copy` keeps the `_metadata` attribute that torch sets on a state_dict.
         state = copy.copy(state)
+        # Set aside the entries that the module lacks. They are loaded once the script creates them.
         self._reducer.late_entries.expect({it: state.pop(it) for it in state.keys() - own})
         state.update(self._own_initial_values())
         state.update(self._own_caches(own, state))
@@ -191,6 +194,7 @@ class DistributedDataParallel(torch.nn.Module):
         return {name: own[name] for name in (buffers - shared) & own.keys()}
 
     def __reduce_ex__(self, protocol: Any) -> Any:
+        # `copy` and `pickle` call this method, so both produce an Unmanaged module.
         return Unmanaged, (self.module,)
 
 

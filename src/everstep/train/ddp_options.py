@@ -64,6 +64,7 @@ def read_options(given: Mapping[str, Any], module: torch.nn.Module) -> DdpOption
     # torch has two options for buffers. Only the older one also controls the initial broadcast.
     older = given.get("broadcast_buffers")
     newer = given.get("forward_sync_buffers")
+    # The newer option wins if both are given. If neither is, the buffers are broadcast.
     shares_buffers = bool(next((it for it in (newer, older) if it is not None), True))
     init_sync = bool(given.get("init_sync", True))
     return DdpOptions(
@@ -75,6 +76,7 @@ def read_options(given: Mapping[str, Any], module: torch.nn.Module) -> DdpOption
 
 
 def _means_everybody(group: object) -> bool:
+    """Return whether this is Everstep's process group of all members, or torch's default group."""
     return isinstance(group, MembersGroup) or group is dist.group.WORLD
 
 

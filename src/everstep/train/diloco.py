@@ -87,6 +87,7 @@ class DiLoCo:
             raise ConfigError(
                 "Everstep's own wrappers average in every step: pass torch's module and optimizer"
             )
+        # `holdings` tracks whether the ranks of this group hold copies of a module, or parts of it.
         engine.holdings.add(name, module, ranks)
         # Each group has its own weights between two averages, so `join="run_along"` cannot work.
         engine.runs_along = False
@@ -152,18 +153,23 @@ class DiLoCo:
         self._has_begun = True
         copies = self._engine.holdings.begin_training(self._name)
         if copies is not None:
+            # Each rank of this group holds a copy of the module. All take rank 0's agreed weights.
             copies.share([*self._agreed])
+            # Gradients are averaged only among the group's ranks, the `siblings`. So `reduce`,
+            # which would average them with the other groups, does nothing.
             self._within_group = CopiedGradients(copies.siblings, reduce=lambda _: None)
 
     def note_step(self) -> StepResult | None:
         """Do what `step` does after the optimizer's step, if the script makes that step itself."""
         self.made += 1
+        # The job's step counts the committed averages, so each of them moves on to a new fragment.
         fragment = self._fragments[self._engine.current_step() % len(self._fragments)]
         if self.made == self.interval - self._delay:
             fragment.send(self._engine)
         if self.made < self.interval:
             return None
         self.made = 0
+        # The groups vote on whether this average commits.
         decision = self._engine.decide()
         if decision.committed:
             self.outer_optimizer.step()

@@ -43,6 +43,7 @@ class EditedSettings:
 
     def note_script(self, settings: dict[str, str]) -> None:
         """Remember the script's own settings. Call this before any state is loaded."""
+        # They also count as the job's initial settings, until `load_state_dict` replaces those.
         self._of_script = self._of_job = settings
 
     def state_dict(self) -> list[tuple[str, str]]:
@@ -56,6 +57,7 @@ class EditedSettings:
         # A running job of an earlier release has not stored its initial settings.
         if not self._of_job and not is_from_checkpoint:
             return
+        # A setting was edited in vain if it equals neither the job's current nor its initial value.
         unused = [
             f"{name}={own} (the job has {current[name]})"
             for name, own in self._of_script.items()
@@ -77,6 +79,8 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
     """Return the optimizer's and the schedulers' settings as text, by their names in the log."""
     settings: dict[str, str] = {}
     for number, group in enumerate(optimizer.param_groups):
+        # Leave out the parameters, and the values that a scheduler changes. Schedulers add the key
+        # "initial_lr" to the group, and those that cycle the momentum also add "max_momentum".
         scheduled = {"params", "param_names"}
         if "initial_lr" in group:
             scheduled.add("lr")
@@ -86,11 +90,13 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
         for name in sorted(group.keys() - scheduled):
             settings.update(_plain(f"{prefix}{name}", group[name]))
     for name, scheduler in schedulers.items():
+        # The names are numbered, as in "StepLR 0". The log shows the first without its number.
         settings.update(_plain(name.removesuffix(" 0"), scheduler.state_dict()))
     return settings
 
 
 def _plain(name: str, value: object) -> Iterator[tuple[str, str]]:
+    """Flatten a value into (name, text) pairs. Objects such as functions are left out."""
     if isinstance(value, torch.Tensor) and value.numel() == 1:
         value = value.item()
     if isinstance(value, Mapping) and all(isinstance(key, str) for key in value):

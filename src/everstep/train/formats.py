@@ -30,6 +30,8 @@ class Format:
 
     def write(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the state with its version."""
+        # A script may pass this state to `torch.distributed.checkpoint.load` to be filled. Make
+        # that call accept an older checkpoint, which lacks some of the keys.
         let_dcp_omit_keys(beside=KEY)
         return {**state, KEY: self.version}
 

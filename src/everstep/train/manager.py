@@ -176,6 +176,7 @@ class Manager(FormerMethods):
 
         The other groups train on in either case, as after `shutdown()`.
         """
+        # Python sets `sys.last_value` only if an uncaught exception has ended the script.
         atexit.register(lambda: self._engine.end(getattr(sys, "last_value", None)))
 
     def drain(self) -> None:
@@ -199,8 +200,10 @@ class Manager(FormerMethods):
         Every optimizer's `step()` counts as one. `len()` is the number of steps left, for tqdm.
         """
         check_count("steps", count, 0, STEPS_MAX)
+        # Turn off the warning about a script that counts its steps by itself, as with `range`.
         self._engine.own_count.follows_job()
         if self.is_running:
+            # The lighthouse is told where the loop ends, only to show it in the job's status.
             self._engine.presence.last_step = count
         return Steps(count, self._engine.step_to_make, self._engine.current_step)
 
@@ -294,6 +297,8 @@ class Manager(FormerMethods):
         if isinstance(stateful, torch.optim.Optimizer):
             load = functools.partial(load_exactly, stateful)
         self._engine.register(name, stateful.state_dict, load, owner=stateful)
+        # An object that is registered after this group has joined still needs the job's state. It
+        # gets that now, unless the step's forward pass is yet to come and will load it.
         self._engine.load_unless_forward_follows(name)
 
     def register_state_dict_fn(

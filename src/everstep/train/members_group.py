@@ -39,13 +39,15 @@ class MembersGroup(torch.distributed.ProcessGroup):
     """
 
     def __init__(self, engine: "Engine") -> None:
-        # This form of the constructor needs no store.
+        # This form of the constructor needs no store. Its arguments, the rank and the size, are
+        # placeholders, since `rank` and `size` are overridden below.
         super().__init__(0, 1)  # type: ignore[call-arg]
         self._engine: Engine = weakref.proxy(engine)
         self._name = f"everstep_{next(_numbers)}"
         register_group(self, self._name)
 
     def size(self) -> int:
+        # `members()` returns the names of all members, and this member's name.
         return max(1, len(self._engine.members()[0]))
 
     def rank(self) -> int:
@@ -98,6 +100,8 @@ class MembersGroup(torch.distributed.ProcessGroup):
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         members, me = self._members()
         root = 0 if opts is None else opts.rootRank
+        # Each tensor becomes one row of bytes, which only the root fills (see `_rows_for`). After
+        # the sum, the row's first byte is 0 if the root has failed.
         rows = [_rows_for(1, tensor, 0 if me == root else None) for tensor in tensors]
 
         def take() -> None:
@@ -127,6 +131,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
         """This is an all-gather whose result only the root keeps."""
         members, _ = self._members()
+        # Only the root passes outputs. The other members gather into these scratch tensors.
         unseen = [[torch.empty_like(tensor) for _ in members] for tensor in inputs]
         return self.allgather(outputs if any(map(len, outputs)) else unseen, inputs, opts)
 
@@ -135,6 +140,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         members, me = self._members()
         root = 0 if opts is None else opts.rootRank
         (output,) = outputs
+        # Only the root has inputs. The others need just a stack of the right shape to receive into.
         parts = inputs[0] if me == root else [output] * len(members)
         _check_count(len(parts), members)
         stack = torch.stack([part.detach().reshape(output.shape) for part in parts])
@@ -153,6 +159,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
         def take() -> None:
             for member, row, output in zip(members, rows[me], outputs, strict=True):
+                # A row's first byte is 1 if its sender has filled it.
                 if int(row[0]):
                     hand_out(row.unsqueeze(0), [output])
                 else:
@@ -211,6 +218,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     alltoall_base = all_to_all_single  # type: ignore[assignment]
 
     def _miss(self, member: str, task: str) -> None:
+        """Make the step abort, because the values of a failed member are missing."""
         self._engine.report_error(RuntimeError(f"{member}, which was to {task}, has failed"))
 
     def _members(self) -> tuple[Sequence[str], int]:
@@ -283,6 +291,7 @@ def _rows_for(count: int, tensor: Tensor, own: int | None, room: int = 0) -> Ten
         tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
     )
     room = max(room, len(content))
+    # The last term pads the row to a multiple of _HEAD_BYTES, so that the next row is aligned too.
     rows = content.new_zeros(count, _HEAD_BYTES + room + -room % _HEAD_BYTES)
     if own is not None:
         rows[own, 0] = 1

@@ -74,6 +74,7 @@ class OpenShard:
             )
             self._loader = open_loader()
             self._begin_without_state(begins_at)
+        # Skip the committed batches that are left, and then read the first one to be returned.
         while self._read < begins_at and self._read_on():
             self._buffer.clear()
         self._read_on()
@@ -99,11 +100,13 @@ class OpenShard:
         if indices is None:
             self._batches = iter(self._loader)
             return
-        # This loader can begin anywhere, and need not load the other ranks' batches at all.
+        # `indices` has the dataset indices of each batch. So a copy of the loader (`like`) can
+        # begin anywhere, and need not load the other ranks' batches at all.
         starts = range(begins_at * self._ranks, len(indices), self._ranks)
         own = [self._own_of(indices[start : start + self._ranks]) for start in starts]
         self._batches = iter(like(self._loader, own))
         self._read = begins_at
+        # The copy yields only this rank's batches, so it is read as if this were the only rank.
         self._rank = 0
         self._ranks = 1
 
@@ -114,6 +117,7 @@ class OpenShard:
     def take(self) -> Any:
         """Return the next batch. The shard must not have ended."""
         self._taken += 1
+        # The buffer is used up, so read ahead. The shard has really ended only if nothing comes.
         if self.has_ended:
             self._read_on()
         return self._buffer[self._taken - 1]
@@ -166,6 +170,8 @@ def _digest(batches: list[Any]) -> int:
 
 def pack(state: object) -> bytes:
     """Return a loader's state as bytes. Raises ConfigError for a value that cannot be sent."""
+    # This is the format in which a joiner gets the training state: a manifest that describes the
+    # structure, and the tensors' bytes in chunks. A Snapshot writes it, and an Arrival reads it.
     snapshot = Snapshot.lend({"loader": state})
     pieces = (piece for index in range(snapshot.chunk_count) for piece in snapshot.chunk(index))
     return msgspec.msgpack.encode((snapshot.manifest_bytes, b"".join(pieces)))

@@ -90,10 +90,13 @@ class Optimizer(torch.optim.Optimizer):
         self._stepped_twice = 0
         # If the state loaded from the job was of another `_kind` of optimizer: that kind. Else "".
         self._their_kind = ""
+        # This warns if the loaded state overrides a setting that was edited in the script.
         self._edited = EditedSettings()
+        # This finds the *fed* parameters, whose gradients the script derives from averaged ones.
         self._fed = FedParameters()
         self._watch_unaveraged()
         engine.modules.add_optimizer(name, optimizer)
+        # A script may step several optimizers. The *turn* tells the engine which one is stepping.
         self._turn = engine.add_optimizer(name, self._prepare)
         engine.register(name, self._state_for_joiners, self._load_as_joiner)
         for index, scheduler in enumerate(self._schedulers):
@@ -116,7 +119,8 @@ class Optimizer(torch.optim.Optimizer):
             return StepResult(
                 False, self._engine.current_step(), self._engine.num_participants(), why, loss
             )
-        # The script may have made or changed this optimizer since the forward pass.
+        # The script may have made or changed this optimizer since the forward pass. If so, it must
+        # still load its part of the state that came from another group or from a checkpoint.
         self._engine.live_state.load_late()
         self._check_kind()
         if self._before_step is not None:
@@ -137,6 +141,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _check_kind(self) -> None:
         """Report to the engine if the job's optimizer of this name is of a different `_kind`."""
+        # This raises ConfigError if another object has since been registered under this name.
         self._engine.live_state.check_place(self._name, self._load_as_joiner)
         if self._their_kind:
             self._engine.script_differs(
@@ -195,6 +200,7 @@ class Optimizer(torch.optim.Optimizer):
         return [getattr(scheduler, "last_epoch", 0) for scheduler in self._schedulers]
 
     def zero_grad(self, set_to_none: bool = True) -> None:
+        # Abort the previous step if its gradients were reduced, but `step()` was never called.
         self._engine.skip_open_step()
         # Only the caller's source line tells whether this call begins an iteration or ends one.
         caller = sys._getframe(1)
@@ -252,6 +258,8 @@ class Optimizer(torch.optim.Optimizer):
         for number, values in theirs.get("parameters", {}).items():
             parameters[int(number)].detach().copy_(values)
         self._edited.load_state_dict(theirs.get("began_with", ()))
+        # Warn if the loaded state overrides the script's settings. Training changes some of them,
+        # so once the job has trained, only those that were edited in the script are reported.
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         if is_from_checkpoint or self._engine.batches_committed > 0:
             current = settings_of(self._optimizer, self._script_schedulers.find())
@@ -306,6 +314,7 @@ class Optimizer(torch.optim.Optimizer):
         self._optimizer.add_param_group(param_group)
         self._checked_at = 0
         self._watch_unaveraged()
+        # State that came from the job may fit only now, so it is loaded again before the next vote.
         self._engine.live_state.load_again(self._name)
 
     def state_dict(self) -> dict[str, Any]:

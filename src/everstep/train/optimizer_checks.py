@@ -17,6 +17,7 @@ def check_optimizer(optimizer: Any) -> None:
             "LBFGS computes the loss several times within one step, and each would have to be "
             "averaged over the replica groups: use another optimizer"
         )
+    # The remaining checks are for torch's ZeroRedundancyOptimizer.
     if not is_zero(optimizer):
         return
     if isinstance(optimizer.process_group, MembersGroup):
@@ -25,6 +26,7 @@ def check_optimizer(optimizer: Any) -> None:
             "would be lost with each of them: give it the ranks of one group, which is torch's "
             "default group after init_process_group(), or use the plain optimizer"
         )
+    # With `overlap_with_ddp`, torch has not yet created the inner optimizer, `optim`.
     if not hasattr(optimizer, "optim"):
         raise ConfigError(
             "this ZeroRedundancyOptimizer would step within backward(), before the replica groups "
@@ -48,6 +50,7 @@ def check_schedulers(schedulers: Iterable[Any]) -> None:
         ]
         if not needed:
             continue
+        # Everstep finds an LRScheduler by itself. Any other scheduler has to be registered.
         is_found = isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler)
         register = "" if is_found else 'call manager.register("scheduler", scheduler), '
         raise ConfigError(

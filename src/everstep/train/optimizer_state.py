@@ -25,6 +25,8 @@ def name_of(optimizer: Any) -> str:
 
 def state_of(optimizer: Any) -> dict[str, Any]:
     if is_zero(optimizer):
+        # `optim` is the inner optimizer, which has this rank's part. A scheduler changes settings
+        # such as the learning rate only in the outer one.
         _copy_settings(optimizer, optimizer.optim)
         optimizer = optimizer.optim
     state: dict[str, Any] = optimizer.state_dict()

@@ -39,6 +39,8 @@ class RngState:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         state = formats.RNG.read(state)
+        # The owner is the "GROUP/RANK" that saved a state. A rank restores its own state exactly,
+        # and derives a new seed from that of another. Without a manager there is no owner.
         own = self._owner
         if own is None or state["owner"] in (None, own):
             for generator in _generators(has_cuda="cuda" in state):
@@ -49,6 +51,7 @@ class RngState:
             repr((own, state["python"], state["torch"].tolist())).encode()
         )
         for generator in _generators():
+            # NumPy accepts only seeds of 32 bits.
             generator.seed(seed % (1 << 32))
 
     @property

@@ -32,6 +32,7 @@ class SampleStream:
         """Return the positions in this block of the step at hand."""
         start = number * batch_size
         end = start + batch_size
+        # `start` and `end` index the uncommitted positions: the holes, then all from `cursor` on.
         holes = len(self.holes)
         positions = self.holes[start:end]
         positions += range(self.cursor + max(0, start - holes), self.cursor + max(0, end - holes))
@@ -75,6 +76,8 @@ def slots_of(last_contributors: Sequence[str], members: Sequence[str]) -> list[s
 
 def find_overlap(contributions: Contributions) -> str:
     """Return why the samples of these contributions may overlap, or "" if they do not."""
+    # Each member reports its own `slot`, and how many `slots` it has counted. That count is 0 if
+    # the member uses none of Everstep's samplers.
     drawing = [it for it in contributions.values() if it.slots]
     disagree_on_slots = len({it.slots for it in drawing}) > 1
     share_a_slot = len({it.slot for it in drawing}) < len(drawing)

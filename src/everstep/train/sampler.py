@@ -128,6 +128,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._orders: dict[int, torch.Tensor] = {}
 
         # The next three fields are the job's state, and are equal on every member.
+        # The stream's positions before `cursor` are committed, except for those in `holes`.
         self._stream = SampleStream()
         # With `global_batch_size`: how many samples earlier steps missed, which are still owed.
         self._owed = 0
@@ -380,7 +381,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return bool(self._used)
 
     def contribution(self) -> Contribution:
-        """Return what this rank has drawn for the step at hand, for the step's header."""
+        """Return what this rank has drawn for the step at hand, which the other members are told.
+
+        `weight` is the number of batches in this rank's gradients. With 0 they do not count.
+        """
         self._reduced = len(self._used)
         if not self._used:
             # A second optimizer is stepping. The first optimizer's step has committed the batch.
@@ -404,8 +408,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def check(self, contributions: Contributions) -> str:
         """Return why these contributions must not commit together, or ""."""
+        # In the usual step, all slots are filled in order and all members have drawn equally often.
+        # Then `common` returns one contribution that stands for all, and otherwise None.
         if contributions.common(self._shard[1]) is not None:
             return ""
+        # `slots` is 0 for a member that has drawn nothing from a sampler in this step.
         drawing = [c for c in contributions.values() if c.slots]
         if len({c.batch_size for c in drawing}) > 1:
             sizes = sorted({c.batch_size for c in drawing})
@@ -448,6 +455,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         common = contributions.common(shards)
         if common is not None:
             return range(common.draws * common.slots)
+        # A group's ranks have consecutive slots, of which `c.slot - shard` is the first.
         return [
             self._number(draw, c.slot - shard + other, c.slots)
             for c in contributions.values()
@@ -468,6 +476,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._owed = max(0, self._owed + change * self._batch_size)
         elif len(contributions) < self._engine.announced_groups and not self._has_warned_of_steps:
             self._has_warned_of_steps = True
+            # Only rank 0 of the first member logs the warning.
             is_first = self._engine.rank_name == f"{next(iter(contributions)).replica_id}/0"
             # A loop with endless epochs, such as a trainer's, counts the steps and gets no warning.
             if is_first and self._epochs < EPOCHS_MAX:
@@ -546,6 +555,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._forget_ahead()
             return False
         self._used.append(block)
+        # A second batch without a step, with gradients turned off, suggests a validation loop.
         if len(self._used) == 2 and not torch.is_grad_enabled():
             self._note_draws_without_gradients()
         return True
@@ -573,6 +583,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _draw(self, number: int) -> list[int]:
         """Return the positions of this member's batch `number`, counted from the current step."""
+        # With fewer blocks than slots, a slot without a block repeats another slot's batch.
         slot = self._slot % self._blocks_a_step(self._slots)
         return self._stream.block(self._number(number, slot, self._slots), self._batch_size)
 

@@ -26,6 +26,8 @@ class Steps:
         return max(0, self._count - self._current_step())
 
     def __iter__(self) -> Iterator[int]:
+        # `_step_to_make` returns the job's step, and also begins that step unless the job has
+        # already made `count` steps.
         step = self._step_to_make(self._count)
         if step >= self._count > 0:
             log.warning(

@@ -52,6 +52,7 @@ class ScriptSchedulers:
         return self._found
 
     def before_step(self) -> None:
+        """Learn `_follows_steps` if it is still unknown, and call `take_back`."""
         if self._snapshot is not None and self._follows_steps is None:
             self._follows_steps = self._states() != self._snapshot.states
             self._snapshot = None
@@ -64,6 +65,7 @@ class ScriptSchedulers:
         for scheduler, state in zip(self.find().values(), self._snapshot.states, strict=True):
             scheduler.load_state_dict(copy.deepcopy(state))
         groups = self._optimizers[0].param_groups
+        # The lengths differ if the script has added a parameter group since the snapshot.
         for group, settings in zip(groups, self._snapshot.settings, strict=False):
             group.update(settings)
 
@@ -71,6 +73,7 @@ class ScriptSchedulers:
         """Take a snapshot if it is needed to learn `_follows_steps`, or for `take_back`."""
         self._snapshot = None
         is_learning = self._follows_steps is None
+        # `_follows_steps` is learned after a committed step. `take_back` acts after an aborted one.
         is_needed = is_committed if is_learning else not is_committed
         if self.find() and is_needed:
             settings = [_copy_of_settings(group) for group in self._optimizers[0].param_groups]

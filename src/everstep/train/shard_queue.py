@@ -57,7 +57,8 @@ class ShardQueue:
         self.readers = {}
         for reader, reading in readings.items():
             path = paths[reading.slot]
-            # `further` counts the batches from the second shard, and `ended` the finished shards.
+            # `draws` counts all batches that the member has read, `further` those from the second
+            # shard, and `ended` the finished shards. It has reached at most one shard beyond those.
             drawn = (reading.draws - reading.further, reading.further)
             for shard, batches in zip(path[: reading.ended + 1], drawn, strict=False):
                 self._begin(shard)

@@ -99,6 +99,7 @@ class ShardedLoader(Generic[Shard]):
         # The number of shards of the path that have ended.
         self._ended = 0
         # For each shard of the path: the batches drawn, and how many of them have been reduced.
+        # The initial 1 lets this group's gradients count in a step before the first draw.
         self._drawn = [1, 0]
         self._reduced = [0, 0]
         # The number of batches that the script has been given since the last reduction.
@@ -194,11 +195,13 @@ class ShardedLoader(Generic[Shard]):
             # The groups that still have a shard deal the step's batches out among themselves.
             busy = [slot for slot, path in enumerate(paths) if path]
             each = self._batches_per_step // self._place()[1]
+            # Batches are dealt in turn, so the first groups get one more if there is a remainder.
             self._share = len(range(busy.index(self._slot), each, len(busy)))
         self._open = {shard: it for shard, it in self._open.items() if shard in self._path}
 
     def _forget_the_dead(self) -> None:
         """Free all shards if the job has resumed from a checkpoint, whose readers are gone."""
+        # The text of the lineage begins with the id of the history.
         history = self._engine.lineage().partition(":")[0]
         if history != self._history:
             self._history = history
@@ -254,7 +257,11 @@ class ShardedLoader(Generic[Shard]):
         return self._path is not None
 
     def contribution(self) -> Contribution:
-        """Return what this rank has drawn for the step at hand, for the step's header."""
+        """Return what this rank has drawn for the step at hand, which all members will learn.
+
+        `weight` is the number of batches that its gradients are the sum of. With 0 they do not
+        count. `further` is the number of batches from the second shard of the path.
+        """
         self._held = 0
         if self._path is None:
             # A second optimizer is stepping. The first optimizer's step has committed the batch.
@@ -274,6 +281,7 @@ class ShardedLoader(Generic[Shard]):
             further=self._drawn[1],
         )
 
+    # This returns why the members' batches may overlap, or "" if they do not.
     check = staticmethod(find_overlap)
 
     def before_vote(self) -> None:

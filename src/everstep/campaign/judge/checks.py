@@ -1,4 +1,10 @@
-"""The judge's rules. Each function checks one claim, and says what it has found."""
+"""The rules that judge a campaign. Each function checks one claim, and says what it has found.
+
+A *replay* trains on the job's recorded batches again, without failures. A History (history.py) has
+the job's committed steps. Its `heads` are those that were the newest at their time, including lost
+ones. Its `line` has those that led to the final weights. Its `strays` are steps after which some
+workers had other weights than the rest.
+"""
 
 import collections
 import dataclasses
@@ -52,6 +58,7 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
         name = f"failure {number} ({failure.kind})"
         if cost.steps_lost and not failure.is_total:
             faults.append(f"{name} has lost {cost.steps_lost} steps")
+        # `cost.step` is the step that the job had reached, so here all its steps were lost.
         elif cost.steps_lost >= cost.step and failure.has_checkpoint:
             faults.append(f"after {name} the job began at step 0, and not at a checkpoint")
     lost = sum(cost.steps_lost for cost in costs)
@@ -64,6 +71,7 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
 
 
 def equal_weights(parts: list[History]) -> Finding:
+    """`parts` has one History for each part of a sharded model, or one for a whole model."""
     faults = []
     for history in parts:
         for commit in history.strays:
@@ -89,9 +97,11 @@ def samples_once(batches: list[list[list[int]]], dataset_size: int) -> Finding:
     repeated = set()
     skipped: set[int] = set()
     for position, sample in enumerate(stream):
+        # At `overlap` samples after an epoch's end, each sample must have come once per epoch.
         epochs, offset = divmod(position - overlap, dataset_size)
         if offset == 0:
             skipped.update(it for it in range(dataset_size) if counts[it] < epochs)
+        # A sample may come again at most `overlap` samples before its next epoch begins.
         if position + overlap < counts[sample] * dataset_size:
             repeated.add(sample)
         counts[sample] += 1
@@ -136,8 +146,10 @@ def no_leak(usages: list[Usage]) -> Finding:
     faults = []
     for life in lives.values():
         role = life[-1].role
+        # The baseline is the first measurement of each process that began in this role. If none
+        # did, it is this process's own first measurement.
         firsts = [other[0] for other in lives.values() if other[0].role == role] or life[:1]
-        # A peak passes, and a leak stays.
+        # Take the lower of the last two measurements, so that a brief peak is not a leak.
         megabytes = min(usage.megabytes for usage in life[-2:])
         descriptors = min(usage.descriptors for usage in life[-2:])
         who = f"a {role} on {life[0].node}"

@@ -2,6 +2,10 @@
 
 A failure's *window* lasts until the next one begins. The time that it has cost is the window's
 length, less the time in which an undisturbed job would have done the work that the window has kept.
+
+A `Commit` is one step of the job. Its `work` counts the batches of all workers that the weights
+have learned from so far. `history.heads` lists, in order of time, each commit that was once the
+job's newest. That includes those which a fall back to a checkpoint has undone.
 """
 
 import collections
@@ -18,6 +22,7 @@ from .records import Failure, Records
 class Cost:
     kind: str
     node: str
+    # No copy of the weights has survived the failure, so the job may fall back to a checkpoint.
     is_total: bool
     # The job's step when the failure began, and the seconds since its first step.
     step: int
@@ -49,11 +54,13 @@ def usual_contributors(history: History) -> int:
 
 
 def costs_of(history: History, records: Records) -> list[Cost]:
+    # The time that an undisturbed job needs for one unit of work, which is one worker's batch.
     batch_s = usual_step_s(history, records.failures) / usual_contributors(history)
     begins = [failure.at for failure in records.failures]
     costs = []
     for failure, end in zip(records.failures, [*begins[1:], math.inf], strict=False):
-        # A window runs from commit to commit, so that the windows add up to the whole run.
+        # A window runs from commit to commit, so that the windows add up to the whole run. It
+        # begins with the last commit before the failure, if there is one.
         before = [commit for commit in history.heads if commit.at <= failure.at][-1:]
         window = before + [commit for commit in history.heads if failure.at < commit.at <= end]
         if not window:
@@ -83,6 +90,7 @@ def costs_of(history: History, records: Records) -> list[Cost]:
 
 
 def steps_lost(heads: list[Commit]) -> int:
+    """Return how many steps were undone. Without a loss, each commit's number is one higher."""
     pairs = itertools.pairwise(heads)
     return sum(max(0, before.number + 1 - after.number) for before, after in pairs)
 

@@ -26,8 +26,9 @@ class Commit:
     steps: list[Step]
     parent: "Commit | None" = None
     children: list["Commit"] = dataclasses.field(default_factory=list)
+    # The commit's depth in the tree. In contrast, `Step.number` is the script's own count.
     number: int = 1
-    # The number of workers' batches that the weights have learned from, up to and with this step.
+    # The number of workers' batches that the weights have learned from, including this step's.
     work: int = 0
     # All its workers have just started, or have gone back to older weights.
     is_resumed: bool = False
@@ -40,10 +41,12 @@ class Commit:
 
     @property
     def weights(self) -> str:
+        """The digest of the weights after this commit."""
         return self.steps[0].after
 
     @property
     def contributors(self) -> int:
+        """How many workers gave gradients, including any that died before recording the step."""
         return max(len(self.steps), *(step.contributors for step in self.steps))
 
     def lineage(self) -> Iterator["Commit"]:
@@ -66,7 +69,7 @@ class History:
 
 
 def history_of(steps: list[Step]) -> History:
-    """Return the history of these steps, which must be of one part of the model."""
+    """Return the history of these steps. If the model is sharded, all must be of the same shard."""
     commits, previous = _gather(steps)
     _link(commits, previous)
     history = History([], [])
@@ -87,10 +90,13 @@ def _gather(steps: list[Step]) -> tuple[list[Commit], dict[int, Step]]:
         if process in last_of_process:
             previous[id(step)] = last_of_process[process]
         last_of_process[process] = step
+        # A step does not count while its worker only follows the others, to catch up with them.
         if not step.counts:
             continue
         commit = newest.get(step.after)
-        # A job that has gone back may come to the very same weights again.
+        # A job that has gone back may come to the very same weights again. That is a new commit if
+        # this is a process's first step and later commits exist, or if the old commit already has
+        # a step from the same node and local rank.
         is_past = commit is not None and commit not in commits[-1:] and id(step) not in previous
         if commit is None or is_past or _has_place_of(commit, step):
             commit = newest[step.after] = Commit([])
@@ -111,15 +117,20 @@ def _link(commits: list[Commit], previous: dict[int, Step]) -> None:
     for index, commit in enumerate(commits):
         first = commit.steps[0]
         earlier = [previous[id(step)] for step in commit.steps if id(step) in previous]
+        # These are the commits that this commit's workers made in their previous steps.
         own = [maker_of[step.after] for step in earlier if step.counts]
         commit.is_resumed = all(step.after != first.before for step in earlier)
         if first.before in maker_of:
             commit.parent = maker_of[first.before]
         elif own:
+            # No commit has made the starting weights, so they were changed between two steps. If
+            # that holds for all contributors, assume that the script itself changes them.
             commit.parent = own[0]
             commit.is_resumed = False
             edits_weights |= len(own) == commit.contributors
         elif index > 0 and first.number is not None:
+            # The starting weights are unknown, and no worker has a previous commit. Fall back on
+            # the script's step numbers, and take the newest commit with a lower one.
             older = commits[index - 1].lineage()
             before = (it for it in older if (it.steps[0].number or 0) < first.number)
             commit.parent = next(before, None)
@@ -138,6 +149,7 @@ def _leads_on(head: Commit | None, commit: Commit) -> bool:
     if head is None:
         return True
     continuations = [child for child in head.children if not child.is_resumed]
+    # If the workers have diverged, the job goes on with the commit that most of them have made.
     if continuations:
         return commit is max(continuations, key=lambda child: len(child.steps))
     return commit.is_resumed
@@ -166,6 +178,7 @@ def batches_of(line: list[Commit], records: Records) -> list[list[list[int]]]:
 
 
 def _last_of_others(commit: Commit, candidates: list[Batch], count: int) -> list[list[int]]:
+    """Return the last batch of up to `count` processes that have no step in this commit."""
     known = {(step.node, step.pid) for step in commit.steps}
     others = []
     for batch in reversed(candidates):

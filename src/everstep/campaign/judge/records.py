@@ -1,4 +1,4 @@
-"""What a run leaves in its folder for the judge.
+"""What a run of `everstep campaign` leaves in its folder, so that the run can be judged afterwards.
 
     steps/NODE-PID.jsonl   each worker's batches, steps and aborted steps
     events.jsonl           what the campaign did and saw
@@ -80,7 +80,7 @@ class Usage(msgspec.Struct, tag=True):
 
 
 class Trouble(msgspec.Struct, tag=True):
-    """The job did not help itself, so the campaign had to."""
+    """The job did not recover by itself, so the campaign had to intervene."""
 
     at: float
     what: str
@@ -115,6 +115,7 @@ def parse(text: bytes) -> list[WorkerRecord | Event]:
 def read(folder: Path) -> Records:
     files = [*folder.glob("steps/*.jsonl"), *folder.glob("events.jsonl")]
     found = [record for file in files for record in parse(file.read_bytes())]
+    # A Usage has no time. The sort is stable, so those records keep the order of their file.
     found.sort(key=lambda record: getattr(record, "at", 0.0))
     return Records(
         batches=[record for record in found if isinstance(record, Batch)],

@@ -3,6 +3,8 @@
 Two runs whose sums are rounded differently drift apart, and after thousands of steps no limit could
 tell that from a mistake. So the replay compares its weights with the job's wherever these were
 kept, and goes on from the job's. It keeps its own optimizer and schedule throughout.
+
+A *recipe* is the user's file with a class `Plain`, which makes the training steps in plain PyTorch.
 """
 
 from collections.abc import Iterator
@@ -16,7 +18,9 @@ from .recipe import Recipe
 def replay(
     recipe: Recipe, batches: list[list[list[int]]], kept: dict[int, Path], validated: list[int]
 ) -> tuple[dict[int, float], list[float]]:
-    """Train on the batches of each step. `kept` has the job's weights after some steps.
+    """Train on the job's `batches`: for each step a list of batches, each a list of sample indices.
+
+    `kept` maps the numbers of some steps to files with the job's weights after those steps.
 
     Return the error at each of those steps, and the validation loss of the job's weights at the
     steps `validated`. An error is the distance from the job's weights, divided by how far the
@@ -54,8 +58,9 @@ def undisturbed(
     """Train without failures, and return the validation loss at the steps `validated`.
 
     `seed` fixes the order of the samples. `sizes` has the sizes of the job's batches in each step.
-    With full steps only, this run would have either fewer steps or more samples than the job, and
-    that alone moves the loss further than the order of the samples does.
+    A step of the job may have fewer samples while a group is missing. If this run made every step
+    at full size, it would have either fewer steps or more samples than the job, and that alone
+    moves the loss further than the order of the samples does.
     """
     plain = recipe.make()
     order = _shuffled(dataset_size, seed)

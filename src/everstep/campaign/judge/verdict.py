@@ -1,4 +1,8 @@
-"""Applies all of the judge's rules to the folder of one run."""
+"""Applies the rules of checks.py to the folder in which a campaign has recorded one run of a job.
+
+Two rules need further training in plain PyTorch (replay.py). The *replay* trains on the batches
+that the job has committed. An *undisturbed* run trains without failures, in another sample order.
+"""
 
 import concurrent.futures
 import dataclasses
@@ -20,7 +24,8 @@ VALIDATIONS = 12
 class Retraining:
     """What the replay and the undisturbed runs have come to."""
 
-    # The replay's error after some steps.
+    # By step: the distance between the replay's weights and the job's, divided by how far the
+    # weights have moved since the last comparison.
     errors: dict[int, float] = dataclasses.field(default_factory=dict)
     # The validation loss after each of these steps, of the job and of each other run.
     steps: list[int] = dataclasses.field(default_factory=list)
@@ -34,7 +39,7 @@ class Point:
 
     at_s: float
     step: int
-    # The steps of all workers together that make up the same work.
+    # The batches trained on so far, divided by the usual number of workers in a step.
     full_steps: float
     loss: float | None
 
@@ -49,11 +54,13 @@ class Verdict:
 
     @property
     def is_passed(self) -> bool:
+        # `holds` is None for a rule that was not checked, which does not fail the run.
         return all(finding.holds is not False for finding in self.findings)
 
 
 def judge(folder: Path, retraining: Retraining) -> Verdict:
     records = read(folder)
+    # Each part of a sharded model has a history of its own. Part 0 has one even without any steps.
     parts = [
         history_of([step for step in records.steps if step.part == part])
         for part in sorted({0, *(step.part for step in records.steps)})
@@ -61,7 +68,8 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
     history = parts[0]
     costs = costs_of(history, records)
     dataset_size = records.batches[0].dataset_size if records.batches else 0
-    # The history is that of the first part, whose workers do not see all samples.
+    # `line` has the commits that lead to the final weights. The batches of a sharded model are not
+    # checked, since the history is that of the first part, whose workers do not see all samples.
     batches = batches_of(history.line, records) if len(parts) == 1 else []
     findings = [
         checks.recovers(records),
@@ -74,6 +82,7 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
     ]
     workers = usual_contributors(history)
     curve = []
+    # `heads` has each commit that was once the job's newest, including those that were lost later.
     for commit in history.heads:
         losses = [step.loss for step in commit.steps if step.loss is not None]
         at_s = round(commit.at - history.heads[0].at, 3)
@@ -95,11 +104,13 @@ def retrain(
     if not kept or not records.batches:
         return Retraining()
     batches = batches_of(line, records)[: max(kept)]
+    # Take every n-th step whose weights were kept. Counting from the end includes the last one.
     validated = sorted(kept)[:: -max(1, len(kept) // VALIDATIONS)][::-1] if runs else []
     sizes = [[len(batch) for batch in of_step] for of_step in batches]
 
     replayed = pool.submit(replay, recipe, batches, kept, validated)
     dataset_size = records.batches[0].dataset_size
+    # `1000 + run` is the seed for the order of the samples.
     others = [
         pool.submit(undisturbed, recipe, 1000 + run, dataset_size, sizes, validated)
         for run in range(runs)

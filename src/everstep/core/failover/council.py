@@ -11,6 +11,13 @@ file adds what Raft leaves to its user:
     other jobs    Jobs with the same token and id are told apart by their endpoints.
     the voters    A leader replaces voters that are gone or leaving (voters.py).
     forcing       One agent takes the lead of a council that has lost its majority for good.
+
+Agents send each other *letters* (letters.py). To poll an agent is to send it a `View`, which says
+what the sender knows of its council. The answer is a `View` too. This file does no I/O: it returns
+each letter in a `Post`, which tells the caller where to send it.
+
+Raft keeps only its newest *entry*, which holds the voters and the lighthouse's journal record. An
+entry's *position* is its term and index. The job's *phase* is derived from the journal record.
 """
 
 import dataclasses
@@ -44,6 +51,7 @@ INVITE_S = 1.0
 # Without an operator's order, an agent forces the lead only after this long without a leader. If
 # the council lives on with other voters, its leader has invited this agent by then.
 FORCE_S = 3.0
+# An agent remembers at most this many addresses of each kind.
 ABSENT_MAX = 16
 HINTS_MAX = 16
 ENDPOINTS_MAX = 64
@@ -107,8 +115,10 @@ class Council:
         self._ask_at = now
         self._invite_at = now
         # More addresses to poll: those of unexpected senders, and of leaders that others named.
+        # `Newest` is a dict that drops its oldest key when it is full.
         self._hints: dict[str, None] = Newest(HINTS_MAX)
-        # The addresses of past and present voters. One may force the lead if all others die.
+        # The addresses of past and present voters. They are polled while the leader is silent,
+        # since an agent at one of them may have forced the lead.
         self._former: tuple[str, ...] = ()
         # The job's endpoints are this agent's own, and those of the other agents of its council.
         self._endpoints = dict.fromkeys(config.endpoints)
@@ -117,6 +127,7 @@ class Council:
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
         remembered = [address for address in config.remembered if address in self._contacts]
+        # This notes where no council was found, and so decides whether this agent may found one.
         self.search = Search(self._contacts, remembered)
         self._enter("", config.me, now)
 
@@ -149,6 +160,7 @@ class Council:
         """Return whether this agent can end without costing the others their majority."""
         if self.raft.leads:
             return self.voters == (self.me,) and not self._successors(now)
+        # Only a leader can remove this agent from the voters. Without one, waiting is in vain.
         is_in_vain = self.raft.leader is None and now >= self.led_at + 2 * ASK_S
         return is_in_vain or self.me not in self.voters
 
@@ -216,6 +228,7 @@ class Council:
         sender = letter.sender
         body = letter.body
         if isinstance(body, NotHere):
+            # The agent with this id is dead: a letter to it has reached a new agent at its address.
             self._attendance.forget(body.id)
             if any(voter.id == body.id for voter in self.voters):
                 self._is_dead[body.id] = True
@@ -298,8 +311,9 @@ class Council:
             return view.asked_at in view.endpoints and self._config.is_at_endpoint
         if view.asked_at not in self._endpoints:
             return False
-        # A new node may name any living node of the job. But the job that a node remembers has
-        # that node's endpoints, so here the endpoint's machine has gone to another job.
+        # A new node may be given any living node of the job as its endpoint, so it accepts this
+        # answer. A node that remembers voters has been in the job, which therefore knows its
+        # endpoints. The sender knows none of them, so that machine now runs another job.
         return view.is_at_endpoint or not self._config.remembered
 
     def _gives_way_to(self, council: str, view: View) -> bool:
@@ -315,6 +329,7 @@ class Council:
         if self.phase is not JobPhase.NEW or view.phase is JobPhase.ENDED:
             return False
         # Both councils make the same comparison, so one of them stays. Usually that is the older.
+        # The first item says whether the council's job trains. Ours does not, as its phase is NEW.
         ours = (False, self.raft.leader is not None, self.raft.term, len(self.voters), self.id)
         return (trains, has_leader, view.term, len(view.voters), council) > ours
 
@@ -407,6 +422,7 @@ class Council:
         self._ask_at = now + ASK_S / 2
         out = self._note_absent(now) + self._change_voters(now, just_heard=None)
         if not self._volunteers:
+            # This agent is leaving, so it hands the lead to a voter that stays.
             ready = [voter for voter in self._successors(now) if voter in self.voters]
             out += self._posts(self.raft.hand_over(ready[0])) if ready else []
         elif now >= self._invite_at and self.phase is not JobPhase.ENDED:
@@ -455,6 +471,7 @@ class Council:
         voters = next_voters(current, wanted, {self.me, *self._attendance.answering(now)})
         if voters is None:
             return []
+        # A change removes one voter or appends one. So if it is no removal, `voters[-1]` is new.
         if len(voters) < len(current) or voters[-1] == just_heard:
             return self._posts(self.raft.change_voters(voters, now))
         return [] if just_heard else [self._question(voters[-1].address, voters[-1].id)]
@@ -466,4 +483,5 @@ def _phase_of(entry: Entry) -> JobPhase:
         return JobPhase.TRAINS if entry.is_record_lost else JobPhase.NEW
     if record.ended:
         return JobPhase.ENDED
+    # Unless `forgotten` is None, some group outside of the record's quorum may hold state.
     return JobPhase.TRAINS if record.history or record.forgotten is not None else JobPhase.NEW

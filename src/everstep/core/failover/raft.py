@@ -121,6 +121,7 @@ class Raft:
             return []
         if self.leads:
             return self._beat(now, lateness)
+        # Only an agent that collects votes has a deadline before `_election_at`: to ask again.
         if now < self._election_at:
             return self._ask_voters(now)
         if lateness > LATE_S and not self._has_waited_longer:
@@ -170,6 +171,7 @@ class Raft:
     def _append(self, sender: Peer, append: Append, now: float) -> Appended:
         is_current = self.hear_leader(sender, append.term, now)
         entry = append.entry
+        # A mere heartbeat has no entry. An entry's position is its (term, index).
         if is_current and entry is not None and entry.position > self.entry.position:
             self.entry = entry
         return Appended(self.term, self.entry.index if self.entry.term == self.term else 0)
@@ -282,6 +284,7 @@ class Raft:
         )
 
     def write_absent(self, absent: tuple[str, ...], now: float) -> Out:
+        """Add an entry with the addresses of lost nodes, so that later leaders know them too."""
         return self._add(msgspec.structs.replace(self.entry, absent=absent), now)
 
     @property
@@ -340,6 +343,7 @@ class Raft:
     def _beat(self, now: float, lateness: float) -> Out:
         """Send the leader's heartbeat to the voters, or resign if too few of them answer."""
         if lateness > LATE_S:
+            # This process was paused. That time does not count as silence of the voters.
             for progress in self._progress.values():
                 progress.heard_at = min(now, progress.heard_at + lateness)
         answering = sum(now < progress.heard_at + ALONE_S for progress in self._progress.values())

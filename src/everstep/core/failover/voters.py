@@ -14,7 +14,10 @@ VOTERS_MAX = 5
 
 
 def wanted_voters(leader: Peer, volunteers: Sequence[Peer]) -> list[Peer]:
-    """Choose the voters. Volunteers that come earlier are preferred."""
+    """Choose the voters: Raft's leader, and some of the agents that are willing to vote.
+
+    Those that come earlier in `volunteers` are preferred.
+    """
     peers = [leader, *volunteers]
     first_of_host: dict[str, Peer] = {}
     for peer in peers:
@@ -35,6 +38,7 @@ def next_voters(
     answer are a majority after it.
     """
     unwanted = [voter for voter in voters if voter not in wanted]
+    # Voters that do not answer sort first, so they are removed first.
     unwanted.sort(key=lambda voter: voter in answering)
     removals = [tuple(voter for voter in voters if voter != gone) for gone in unwanted]
     additions = [(*voters, peer) for peer in wanted if peer not in voters]

@@ -84,7 +84,8 @@ class Section(msgspec.Struct, frozen=True):
     thread: int = 0
     # The thread waits for other ranks in this section.
     waits: bool = False
-    # The section may contain any kind of work, so its learned limit is at least `mixed_floor_s`.
+    # The section may contain any kind of work, so its duration is hard to predict. Its learned
+    # limit is therefore at least `LimitPolicy.mixed_floor_s` (limits.py).
     is_mixed: bool = False
     # This is one of the first sections of its name in the process. `mixed_floor_s` applies, too.
     is_cold: bool = False
@@ -101,6 +102,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     outside_since: float | None = None
     # When the rank last left a section in which it waited for other ranks.
     passed_at: float | None = None
+    # For each kind of activity, its count and its longest recent duration. Limits are learned from
+    # these.
     observed: Mapping[str, Observed] = {}
     # The state of the process in /proc, such as R, S, D or T.
     state: str = ""
@@ -214,7 +217,8 @@ class HangJudge:
         self.limits = Limits(policy.limits)
         self._ranks: dict[int, _Rank] = {}
         self._pauses: list[_Pause] = []
-        # What `next_deadline` last returned. A later call of `due` shows that the monitor was late.
+        # What `next_deadline` last returned. If `due` is called well after that time, the monitor
+        # (the caller of this class) was late (R6).
         self._wake_at: float | None = None
 
     def watch(self, rank: int, spawned_at: float, now: float) -> None:
@@ -394,6 +398,7 @@ class HangJudge:
 
     def _find_hung(self, rank: _Rank, clock: Clock, now: float) -> list[Finding]:
         """Find the ranks to blame for this rank's expired limit (R5). There may be none yet."""
+        # A *holder* is a rank that blocks this one.
         holders = self._blocking_ranks(rank, clock)
         if not holders:
             return [self._declare_hung(rank, clock, now)]
@@ -404,6 +409,7 @@ class HangJudge:
         ]
         if overdue:
             return overdue
+        # A holder within its own limits is left alone. One without limits is judged by `clock`.
         unlimited = [holder for holder in holders if not self._has_limit(holder)]
         return [self._declare_hung(holder, clock, now, rank.number) for holder in unlimited]
 

@@ -11,6 +11,7 @@ times the longest of these reports, and never less than a floor. The two uses di
     it is learned after  16 intervals of one rank          10 steps of a member
     the factor           5, or --ft-safety-factor          10
 
+A *section* is a block of the script in `with es.section()`, and *beats* are a rank's heartbeats.
 The safety factor is an idea of NVIDIA's resiliency extension.
 """
 

@@ -4,7 +4,8 @@ There is a limit for each kind of interval: for each *section* (a named part of 
 "save"), for the time between heartbeats, and for the time outside of sections. A limit has one of
 three sources, in this order of precedence:
 
-1. A script has *calculated* it, with a RankMonitorClient. A longer learned limit still raises it.
+1. A script has *calculated* it from its own measurements, with a RankMonitorClient
+   (monitor/client.py). If the learned limit is longer, that one applies.
 2. The user has *given* it, in the agent's settings.
 3. It is *learned*: by default five times the longest interval that a rank remembers (learning.py).
 
@@ -68,7 +69,7 @@ class Limits:
         self._calculated: dict[str, float | None] = {}
         self._observed_by_rank: dict[Hashable, dict[str, Observed]] = {}
         # `_learning` has every observed key. A key also enters `_learned` once some rank has seen
-        # ENOUGH intervals of that kind.
+        # ENOUGH intervals of that kind. Both dicts then hold the same LearnedLimit object.
         self._learning: dict[str, LearnedLimit[Hashable]] = {}
         self._learned: dict[str, LearnedLimit[Hashable]] = {}
 

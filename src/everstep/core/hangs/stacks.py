@@ -57,6 +57,7 @@ def main_thread(stacks: str) -> list[tuple[str, str, str]]:
     """Return file, line and function of each frame of the rank's main thread, innermost first."""
     frames: list[tuple[str, str, str]] = []
     for line in _without_children(stacks).splitlines():
+        # Each thread's heading discards the frames so far, so only the last thread's remain.
         if _THREAD.match(line):
             frames = []
         elif (found := _FRAME.match(line)) is not None:

@@ -9,7 +9,9 @@ if it does I/O. A rank that hangs does neither.
     and no rank has been busy for 6 * floor_s    it is overdue: `--restart-on-hang` acts
     no step for OVERDUE_BUSY_S                   it is overdue, however busy the ranks are
 
-The limit is learned as in limits.py: a safety factor times the longest recent pause between steps.
+The limit is learned as in limits.py: a safety factor times the longest recent pause between steps,
+and at least `floor_s` (10 seconds by default). It counts as learned after WARM_UP + ENOUGH steps.
+Before that it is longer, and the second rule above does not apply.
 """
 
 import collections
@@ -108,7 +110,7 @@ class StallJudge:
         self._stepped = dict(ranks)
         self._quiet_s = quiet_s
         # The limit is recomputed only after a step, so that it does not decay during a stall.
-        # One rank's steps do not prolong another rank's limit.
+        # All ranks share the limit, but a step resets only that rank's time without a step.
         if has_stepped:
             self._limit_s = self._learned_limit_s(now)
         # Telling whether ranks are busy takes several looks, so `judge` starts at half the limit.
@@ -151,8 +153,10 @@ class StallJudge:
         if not late:
             return None
         for_s = max(self._quiet_s[name] for name in late)
+        # The stall is reported as busy if any rank was busy within the last third of the limit.
         is_busy = self._still_s < self.limit_s / 3
-        # Ranks that wait for each other make their last steps a moment apart.
+        # Ranks that wait for each other make their last steps a moment apart. So the report also
+        # covers those that are only past half the limit.
         quiet = {name: sights[name] for name in sights if self._quiet_s[name] >= self.limit_s / 2}
         places = _places(quiet)
         self.suspect = places[0].ranks[0]

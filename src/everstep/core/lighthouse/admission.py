@@ -36,7 +36,8 @@ from everstep.core.types import (
 
 # The id of a job that the user has not named.
 NAMELESS = "default"
-# A vote carries a quorum id as one signed number, with the epoch in its upper half.
+# The *epoch* is the part of a quorum id that grows with each start of the lighthouse. A vote
+# carries a quorum id as one signed number, with the epoch in its upper half.
 EPOCH_MAX = (1 << 31) - 2
 CONTENDERS_MAX = 1000
 
@@ -56,8 +57,8 @@ class Admission:
         self._changes = changes
         self._workers = workers
         # A contender is a process that claims the replica_id of a connected process. This maps each
-        # contender's nonce to a time. If the connected process is heard after that time, it is
-        # certainly alive, and the contender is refused.
+        # contender's nonce (the id of its process) to a time. If the connected process is heard
+        # after that time, it is certainly alive, and the contender is refused.
         self._judged_at: dict[str, float] = Newest(CONTENDERS_MAX)
         # For each replica_id, this is the incarnation that was last a joiner.
         self._waits_as: dict[str, MemberId] = {}
@@ -87,7 +88,8 @@ class Admission:
         if other is None or other.link is None or other.link == link:
             return self._admit(link, hello, now)
         is_same = other.hello.nonce == hello.nonce
-        # If the detector no longer watches `other`, it has timed out and has been silent since.
+        # If the failure detector no longer watches `other`, then `other` has timed out and has been
+        # silent since.
         if not is_same and self._detector.is_watched(other.member):
             return self._contend(link, hello, other, now)
         stale = other.link
@@ -192,9 +194,11 @@ class Admission:
         """Welcome the process, give it its place, and suspect older incarnations of its group."""
         if ended := self._workers.why_ended(hello.workers):
             return [Close(link, f"the process has ended: {ended}")]
+        # Cancel any order to kill this group's workers, since they have said Hello.
         self._workers.came(hello.workers)
         out: list[Effect] = []
         member = hello.report.member
+        # A new process has incarnation 0. A number that another lighthouse gave is replaced too.
         is_fresh = member.incarnation == 0 or hello.lighthouse != self._state.lighthouse
         if is_fresh:
             member = MemberId(member.replica_id, self._state.new_incarnation(out))
@@ -223,6 +227,7 @@ class Admission:
             current = self._state.current
             is_current = current is not None and quorum_id == current.id
             if is_current or quorum_id in self._state.proposals:
+                # `known` is the set of quorums whose member lists the process has.
                 peer.known[quorum_id] = None
             out += self._hello_with_state(peer, now)
         else:
@@ -231,7 +236,8 @@ class Admission:
             if older.incarnation < member.incarnation:
                 self._detector.forget(older)
                 out += self._changes.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
-        # A member's Hello may be the first to show the job's release, so all joiners are rechecked.
+        # A member's Hello may be the first to show which release of Everstep the job runs. So the
+        # releases of all joiners are checked again.
         concerned = [member] if member in self._joiners else self._joiners
         return out + releases.tell(self._state, concerned) + self._changes.propose(now)
 
@@ -253,7 +259,8 @@ class Admission:
         member = peer.member
         assert report.quorum_id is not None
         out: list[Effect] = []
-        # This member may already train in a quorum that the journal lists only as a proposal.
+        # This member may already train in a quorum that the journal lists only as a proposal. That
+        # quorum then becomes the current one, and `learned` is True.
         learned = self._changes.learn(report.quorum_id, out)
         assert state.current is not None
         if not state.is_current(member):
@@ -281,7 +288,8 @@ class Admission:
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
         """Make the process a joiner.
 
-        If it is in the quorum already, resend the Notice or the Switch that it may have missed.
+        If it is in the quorum already, resend what it may have missed: the Notice that opens a
+        round, or the Switch that tells it to enter the quorum.
         """
         state = self._state
         member = peer.member
@@ -307,10 +315,12 @@ class Admission:
             self._joiners.pop(older, None)
         self._waits_as[member.replica_id] = member
         self._joiners[member] = None
+        # No process of this group holds state any more.
         state.note_gone(member.replica_id)
         out: list[Effect] = [of_member(EventKind.MEMBER_WAITING, member)]
         if state.round is not None and state.round.reported_why:
             out += self._roster.send(Waiting(state.round.reported_why), [member])
+        # If the group is being kept out of the quorum for a while, tell it why.
         pause = state.paths.pause_of(member.replica_id)
         if pause is not None:
             out += self._roster.send(Waiting(pause.why), [member])

@@ -10,9 +10,9 @@ C call may hold the GIL. progress.py decides whether it is stuck. A stopped proc
 once. If the agent does not answer either, the member is judged as if it had no agent. When the
 others go on without a silent or stuck member, its agent kills it, which is called *fencing*.
 
-A worker's name identifies one start of one process. A member's Hello names the workers of all its
-ranks. Reports about a worker that no Hello has named are ignored. Only the end of such a worker is
-remembered, because its Hello may still be on the way.
+A worker's name identifies one start of one process. A member's first message, Hello, names the
+workers of all its ranks. Reports about a worker that no Hello has named are ignored. Only the end
+of such a worker is remembered, because its Hello may still be on the way.
 
 After each failure every agent gets one line for its log. It says what happened to the failed group,
 and how the others went on.
@@ -147,6 +147,7 @@ class WorkerBook:
         first process to connect is assumed to be such a restart. A group that had finished may
         start again: its script trains twice, or it failed when it saved the model.
         """
+        # A process without an agent has "" for a worker name. `nonce` identifies the process.
         if not any(workers):
             if self._missing.get(group) == "":
                 # The nonce is kept, since the process asks again if its link broke before the
@@ -156,6 +157,7 @@ class WorkerBook:
         agents = [self.agent_of.get(worker) for worker in workers]
         is_of_that_run = any(agent in self._finished_under for agent in agents)
         is_missing = group in self._missing and now < self._missing_until
+        # A missing group may come back on another node, whose agent connected only after the end.
         is_its_new_node = is_missing and any(agent in self._came_at_the_end for agent in agents)
         return is_its_new_node or (is_of_that_run and group not in self._finishers)
 
@@ -270,6 +272,7 @@ class Agents:
         if peer is None:
             return out + self._unheard_member_ended(report.worker, now)
         if peer.leaving:
+            # The member has said Goodbye, so its end is expected.
             return out
         if not report.is_clean or peer.link is None:
             return out + self.end(peer, self._book.why_ended(peer.hello.workers), now)
@@ -285,6 +288,7 @@ class Agents:
     def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
         """Suspect the worker's member, if the journal names it and it has not said Hello yet."""
         state = self._state
+        # These are the members that have not connected since this lighthouse began.
         for member in state.may_return_until:
             if member in state.known_members and worker in state.workers_of(member):
                 self._detector.forget(member)
@@ -363,6 +367,8 @@ class Agents:
         self._detector.heard(peer.member, now)
         beat = peer.heartbeat
         silent_s = now - peer.heard_at
+        # If the member last ran its script, assume that it still does. Otherwise assume that it
+        # has been computing since it was last heard.
         if beat.activity in OF_THE_SCRIPT:
             assumed = msgspec.structs.replace(beat, activity_s=beat.activity_s + silent_s)
         else:
@@ -380,6 +386,7 @@ class Agents:
             self._book.left_out[member.replica_id] = None
             peer = self._roster.of(member)
             if cause not in NOT_FENCED:
+                # Spare a worker that has since said Hello as another member.
                 theirs = [
                     worker
                     for worker in self._state.workers_of(member)
@@ -464,6 +471,7 @@ class Agents:
 
     def tell_failures(self) -> list[Effect]:
         """Tell every agent of each failure, once it is known whether the others go on or wait."""
+        # An open round has a `reported_why` only if it cannot be decided, so that the others wait.
         round_ = self._state.round
         if not self._untold or (round_ is not None and not round_.reported_why):
             return []

@@ -53,6 +53,7 @@ class BrokenPaths:
         self._complaints: dict[tuple[MemberId, MemberId], None] = {}
         # For each broken path, this is the step at which it was last reported.
         self._broken: dict[Pair, int] = {}
+        # Each group's last pause, by replica_id. `Newest` drops its oldest key when it is full.
         self._pauses: dict[str, Pause] = Newest(KEPT_MAX)
 
     def complain(self, reporter: MemberId, peer: MemberId) -> None:
@@ -92,7 +93,8 @@ class BrokenPaths:
         out: dict[MemberId, str] = {}
         while pairs:
             # At equal scores, the member with the most broken paths is left out first. Otherwise
-            # one member that is cut off from all others could have all of them left out.
+            # one member that is cut off from all others could have all of them left out. Further
+            # ties go against a member that had a pause recently, then against the one started last.
             breaks = collections.Counter(name for pair in self._broken for name in pair)
             member = max(
                 (member for both in pairs for member in both),

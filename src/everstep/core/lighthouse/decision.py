@@ -107,7 +107,10 @@ def _is_held_back(proposal: Quorum, survivors: Sequence[MemberId], view: RoundVi
 
 
 class Resolution(msgspec.Struct, frozen=True, kw_only=True):
-    """The survivors go on from committed step `step`, attempt `attempt`, with `action`."""
+    """The survivors go on from committed step `step`, attempt `attempt`, with `action`.
+
+    The action is to commit the interrupted step, to abort it, or to finish it and vote (GO_ON).
+    """
 
     step: int
     attempt: int
@@ -130,17 +133,19 @@ def resolve(reports: Sequence[Report]) -> Resolution:
             raise LocalProtocolError(f"survivors on different lineages: {latest[0]} and {report}")
     for report in behind:
         _check_that_it_can_follow(report, latest[0])
+    # A member that is behind has yet to vote on the latest attempt, so that attempt is still open.
     action = Action.GO_ON if behind else _action_of(latest)
     return Resolution(step=step, attempt=attempt, action=action)
 
 
 def contradicting(reports: Sequence[Report]) -> list[Report]:
-    """Return the reports that contradict most other reports.
+    """Return the reports that contradict the one with which the most reports agree.
 
     Usually there are none. A member that sends such a report is faulty.
     """
     if _fit(reports):
         return []
+    # Of reports that say the same, keep the first: in a dict the entry that is written last wins.
     distinct = {(r.lineage, r.attempt, r.phase, r.tag): r for r in reversed(reports)}
     candidates = list(reversed(distinct.values()))[:CANDIDATES_MAX]
     # The candidate that fits the most reports is believed, together with those reports.
@@ -163,6 +168,7 @@ def _fit(reports: Sequence[Report]) -> bool:
 def _action_of(reports: Sequence[Report]) -> Action:
     if not all(report.phase is Phase.VOTING for report in reports):
         return Action.GO_ON
+    # A report's `tag` is the entry that the member appends to its lineage if the step commits.
     if len({report.tag for report in reports}) > 1:
         raise LocalProtocolError(
             f"survivors voted on different results: {[report.tag for report in reports]}"

@@ -12,7 +12,11 @@ from everstep.core.messages import AskDonor, Donor
 
 
 def donor_for(state: JobState, asked: AskDonor) -> Donor:
-    """Pick a member with the asking group's release and rank count. `Donor()` means none."""
+    """Pick a member with as many ranks as the asking group, and the same releases of Everstep.
+
+    An empty `Donor()` means that there is none.
+    """
+    # Holders are the connected members that hold the quorum's state.
     holders = [
         peer
         for peer in state.holders()
@@ -24,6 +28,8 @@ def donor_for(state: JobState, asked: AskDonor) -> Donor:
         # The members are too few to commit a step, so they lose nothing by pausing for a transfer
         # after the group has joined.
         return Donor()
+    # `hello` is the message with which a member introduced itself. Its `lends_at` has the address
+    # at which each rank serves its state, and is empty if the member does not serve it.
     fitting = [
         peer
         for peer in holders

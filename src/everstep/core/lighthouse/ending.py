@@ -29,7 +29,8 @@ class Ending:
 
     def __init__(self, failed: Iterable[str] = ()) -> None:
         """`failed` comes from the journal."""
-        # The groups that have failed. When one of them joins, it counts as returned.
+        # The groups that have failed. When one of them joins, it counts as returned. A `Newest` is
+        # a dict that drops its oldest key when it is full.
         self.failed: dict[str, None] = Newest(KEPT_MAX)
         self.failed.update(dict.fromkeys(failed))
         # Maps each group that has finished its training to the incarnation that did so.
@@ -75,6 +76,7 @@ class Ending:
         """
         if not self.finished and not self._relieved:
             return ()
+        # Go from the oldest member to the newest, and stop at the first that still has to train.
         has_older = False
         for member in sorted(quorum.members, key=lambda member: member.id.incarnation):
             if has_older and member.has_returned:

@@ -49,6 +49,7 @@ class FailureDetector(Generic[MemberT]):
         self._timeout_s = heartbeat_timeout_s
         self._link_grace_s = link_grace_s
         self._ask_before_s = ask_before_s
+        # A silence of this length yields a Doubt, or a Suspicion if there are no Doubts.
         self._silence_s = heartbeat_timeout_s - ask_before_s
         self._deadline: dict[MemberT, float] = {}
         # These members' links are closed, each for the reason given here.
@@ -92,6 +93,7 @@ class FailureDetector(Generic[MemberT]):
 
         Call this for a member that has left, or whose process has ended.
         """
+        # `link_closed` ignores a member that is not watched.
         self.watch(member, at)
         self.link_closed(member, detail, at)
 
@@ -133,6 +135,7 @@ class FailureDetector(Generic[MemberT]):
                 expired.append(self._suspicion(member))
                 self.forget(member)
             else:
+                # The entry was stale: the deadline has been extended since it was pushed.
                 self._push(member, deadline)
         return expired
 

@@ -4,6 +4,9 @@ A *history* is one line of committed steps, which begins at step 0 or at a check
 history is to form its first quorum from the *joiners*, the groups that wait to be let in. That
 never happens while some group may still hold the job's state in memory. This is rule G8 of
 docs/protocol.md.
+
+A *Hello* is the first message of a process to the lighthouse. The *roster* has a Peer for each
+process that has sent one. A *round* is a failure round, in which each member reports its state.
 """
 
 from collections.abc import Sequence
@@ -31,6 +34,7 @@ GONE_FOR_CERTAIN = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, C
 class Founding:
     """Starts a history with all expected groups, or with `min_replicas` after a timeout."""
 
+    # These causes prove that a member has stopped training. A test overrides the attribute.
     known_dead: tuple[Cause, ...] = KNOWN_DEAD
 
     def __init__(self, state: JobState) -> None:
@@ -58,6 +62,7 @@ class Founding:
         if state.current is not None or (state.history and not state.ended):
             self._deadline = None
             return []
+        # `is_clueless` means that the lighthouse does not know which groups may hold state.
         if state.is_clueless and self._has_everybody_begun_anew():
             state.is_clueless = False
         if self._joiners and self._may_be_held():
@@ -99,6 +104,7 @@ class Founding:
 
     def _may_be_held(self) -> bool:
         """Return whether some group may hold training state that is not known to be outdated."""
+        # `missed` names the groups that may hold state outside of the current quorum.
         return bool(self._state.missed) or self._state.is_clueless
 
     def why_nothing_begins(self, now: float) -> str:
@@ -124,6 +130,7 @@ class Founding:
         Silence is not enough, because a member that cannot be reached may still be training.
         """
         state = self._state
+        # This is decided only during a round, once the round waits for no further answer.
         if (
             state.round is None
             or state.round.missing
@@ -195,7 +202,11 @@ class Founding:
         return [state.persist()]
 
     def _found_if_fit(self, now: float) -> list[Effect]:
-        """Found a history with the joiners of one release, unless their checkpoints may be old."""
+        """Found a history with the joiners that run the most common release of Everstep.
+
+        If the job has trained on while a joiner was kept out for its release, that joiner's
+        checkpoint may be outdated. It is told to start again, and nothing is founded yet.
+        """
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]
         outdated = [peer.member for peer in peers if peer.may_be_outdated]
         founders = self._founders(peers)
@@ -217,6 +228,7 @@ class Founding:
         start_step = max(steps.values())
         first = state.new_quorum(members)
         founder = next(member for member in first.member_ids if steps[member] == start_step)
+        # With `init_sync` all members copy the founder's state. Without it each keeps its own.
         init_sync = any(peer.hello.init_sync for peer in peers)
         for peer in peers:
             peer.holds_state = peer.member == founder or not init_sync
@@ -237,6 +249,8 @@ class Founding:
         lineage = genesis(state.history, start_step)
         out: list[Effect] = [state.persist()]
         source = founder if init_sync else None
+        # Switch tells the members to enter the quorum. There is no earlier quorum (None) to send a
+        # difference from, so `change` is the whole member list.
         for change, links in self._roster.split_by_known(first, None, first.member_ids):
             out.append(Send(Switch(first.id, change, lineage, source), links))
         why = f"history {state.history}, initial state from {source or 'each member'}"

@@ -35,6 +35,8 @@ def holds_leavers_up(state: JobState, newcomer: Peer, *, is_stopped: bool) -> St
     A member that is fetching the state may be the only one to have it once the leavers are gone.
     So its recovery is cut short only if the whole job is being stopped.
     """
+    # `steps` counts only the steps that this process has committed. After STEPS_ENOUGH of them, the
+    # usual limit for a hang applies to it (progress.py).
     beat = newcomer.heartbeat
     if not state.leaving or beat.steps >= STEPS_ENOUGH or beat.activity is Activity.WAITING:
         return None

@@ -124,7 +124,8 @@ class LighthouseMachine:
         self._books = Books()
         # Once every member has left or is gone, the job ends at this time unless one comes back.
         self._ends_at: float | None = None
-        # At this time the members that were told way_out.JUST_BEGUN get the advice in its place.
+        # A lighthouse that has just started gives no advice about missing groups, since they may
+        # still connect. It says way_out.JUST_BEGUN instead, until this time.
         self._advises_at: float | None = None
         # The members that another member has blamed for a failed collective.
         self._witnessed: dict[MemberId, None] = {}
@@ -139,6 +140,7 @@ class LighthouseMachine:
     def start(self, now: float) -> list[Effect]:
         """Start serving the job, and persist the new epoch, which is part of every new quorum id.
 
+        The *epoch* is a number that grows with each start of the lighthouse.
         The members that the journal names have `return_timeout_s` to connect.
         """
         self._state.begin(now)
@@ -177,6 +179,7 @@ class LighthouseMachine:
         out: list[Effect] = []
         for finding in self._detector.expire(now):
             if isinstance(finding, Doubt):
+                # The member is silent, but no suspect yet. Ask its agents whether it is alive.
                 out += self._agents.ask_about(finding.member)
             else:
                 out += self._lost(finding, now)
@@ -188,6 +191,7 @@ class LighthouseMachine:
                 out += self._changes.try_grant(now)
         put_off_until = self._changes.next_deadline()
         is_proposal_due = put_off_until is not None and now >= put_off_until
+        # A group that other members could not reach must pause before it joins again.
         if self._state.paths.end_pauses(now) or is_proposal_due:
             out += self._changes.propose(now)
         out += self._end_if_all_left(now)
@@ -196,12 +200,15 @@ class LighthouseMachine:
         out += self._founding.try_found(now)
         if self._state.round is None:
             self._progress.keep_only(self._state.current)
+            # Ask the members that seem to be stuck for a heartbeat at once.
             out += self._roster.send(Probe(), self._progress.ask(now))
+        # To *fence* a member that a Grant has left out is to have its agent kill it.
         return out + self._agents.fence_left_out() + self._agents.tell_failures()
 
     def _lost(self, suspicion: Suspicion[MemberId], now: float) -> list[Effect]:
         """Handle a member whose deadline has passed, using the most certain cause that is known."""
         member = suspicion.member
+        # A *departed* member is one that has said Goodbye.
         is_departed = member in self._state.departed
         ended = self._agents.has_ended(member)
         if ended is not None and not is_departed:
@@ -242,6 +249,7 @@ class LighthouseMachine:
             return [Close(link, f"{type(message).__name__} before Hello")]
         peer.heard_at = now
         state = self._state
+        # `peer.leaving` means that it has said Goodbye. `state.leaving` lists those being drained.
         if not peer.leaving:
             self._detector.heard(peer.member, now)
         out: list[Effect] = []
@@ -311,7 +319,7 @@ class LighthouseMachine:
         return self._changes.suspect(member, stuck.cause, stuck.detail, now)
 
     def _can_go_on_without(self, newcomer: Peer) -> bool:
-        """Return whether the quorum has enough members to commit without this newcomer."""
+        """Return whether enough members remain to commit without this one, which is warming up."""
         members = self._state.current.member_ids if self._state.current is not None else ()
         peers = [
             peer
@@ -339,6 +347,7 @@ class LighthouseMachine:
         """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
         state = self._state
         out: list[Effect] = []
+        # `learn` appends its effects to `out`, and returns whether the current quorum has changed.
         if not self._changes.learn(quorum_id, out):
             return out
         assert state.current is not None
@@ -359,6 +368,7 @@ class LighthouseMachine:
             return self._changes.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)
         if message.peer is not None:
             self._witnessed[message.peer] = None
+            # If the blamed member's link is closed too, it gets no more time to reconnect.
             self._detector.confirm(message.peer, now)
         cause = Cause.COLLECTIVE_FAILED
         if message.is_unreachable and message.peer is not None and state.is_current(message.peer):
@@ -491,6 +501,7 @@ class LighthouseMachine:
         if len(state.departed) + len(state.suspects) + len(reports) < len(state.current.members):
             # Fast path: nearly every message gets here, so it must not iterate over the members.
             return False
+        # The job ends only if at least one member held the state when it said Goodbye.
         if not any(state.departed.values()):
             return False
         members = state.current.member_ids
@@ -541,8 +552,10 @@ class LighthouseMachine:
         for member in waiting:
             self._joiners.pop(member, None)
         ended_history = state.history
+        # Mark the state of every quorum in this history as obsolete.
         state.close(state.issued)
         out += self._founding.forget_history(keep=tuple(self._joiners))
+        # `forget_history` has reset these two fields, but the journal must say which history ended.
         state.history = ended_history
         state.ended = True
         return [

@@ -8,6 +8,9 @@ of the current quorum: training does not begin anew until that group connects or
 *branch* is the sequence of quorums that led to a state (core/branches.py). A *suspect* is a member
 that seems to have failed, and has not been evicted yet. A *link* is a connection, known by its
 number. A *history* is one line of committed steps, which begins at step 0 or at a checkpoint.
+
+Hello is a process's first message on every link. In a failure round each member reports its state
+in a Ready, and the lighthouse announces its decision in a Grant (core/messages.py).
 """
 
 import dataclasses
@@ -63,6 +66,7 @@ class Peer(msgspec.Struct):
     hello: Hello
     link: int | None
     # The process has the member lists of these quorums, or they are on their way to it.
+    # `Newest(n)` is a dict that drops its oldest key when it has more than n.
     known: dict[QuorumId, None] = msgspec.field(default_factory=lambda: Newest(LISTS_KNOWN_MAX))
     heartbeat: Heartbeat = Heartbeat()
     heard_at: float = 0.0
@@ -73,7 +77,7 @@ class Peer(msgspec.Struct):
     # Its last Hello, Ready or heartbeat said that the group has left the quorum after a failed try
     # to join. Such a group must not be proposed.
     is_away: bool = False
-    # The workers about which a VouchFor was sent, and which no agent has confirmed as alive yet.
+    # The agents were asked whether these workers are alive (VouchFor), and have not confirmed it.
     unvouched: dict[str, None] = {}
     # The explanation last sent to a joiner that is kept out for its Everstep release (releases.py).
     kept_out_for: str = ""
@@ -100,6 +104,7 @@ class Roster:
 
     def add(self, peer: Peer) -> None:
         self._by_member[peer.member] = peer
+        # A worker that has no agent has the name "", and is left out.
         self._by_worker.update(dict.fromkeys(filter(None, peer.hello.workers), peer))
         if peer.link is not None:
             self._by_link[peer.link] = peer
@@ -302,14 +307,14 @@ class JobState:
         # The highest quorum id in the record as it was loaded, or in any Hello since.
         self.counter = record.newest
         self.closed = record.closed  # the obsolete branches
-        self.start_step = record.start_step
+        self.start_step = record.start_step  # the step at which the history began
         self.lighthouse = record.lighthouse
         # A quorum id is (epoch, seq). Each start of the lighthouse begins a new epoch.
         self.epoch = record.epoch + 1
         self.seq = 0
         # This is the highest id ever issued.
         self.newest = record.newest
-        self.rounds = 0
+        self.rounds = 0  # the number of failure rounds opened so far
         self.history = record.history
         self.current: Quorum | None = record.current
         # These proposals were sent, and the members may still adopt any of them.
@@ -318,18 +323,18 @@ class JobState:
         self.wanted = next(reversed(self.proposals.values())) if self.proposals else None
         # The current quorum is the first of its history.
         self.is_founding = record.is_founding
-        self.ended = record.ended
+        self.ended = record.ended  # every member has left on purpose
         # The operator has given up the members' state, and no new history has begun yet.
         self.gives_up = record.gives_up
         # The members that have not connected since this lighthouse began, each with its deadline.
         self.may_return_until: dict[MemberId, float] = {}
         self._journaled_workers = dict(record.workers)
         self.incarnation_limit = record.incarnation_limit
-        self.gaps: tuple[Gap, ...] = record.gaps
+        self.gaps: tuple[Gap, ...] = record.gaps  # the ranges of skipped quorum ids
         if may_be_old:
             self._skip_ids_that_may_be_used(record)
         if self.ended:
-            # The records of earlier releases have no `closed` field.
+            # An ended job's state is obsolete. Records of earlier releases lack `closed` to say so.
             self.close(self.issued)
         self._incarnation = self.incarnation_limit
         self.round: OpenRound | None = None
@@ -377,6 +382,7 @@ class JobState:
         It is suspected if it stays away past `until`.
         """
         self.may_return_until[member] = until
+        # The detector adds the heartbeat timeout to the time that it is given.
         self.detector.watch(member, until - self.config.heartbeat_timeout_s)
 
     # ---- who holds which state
@@ -490,6 +496,7 @@ class JobState:
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
+        # `begin_epoch` reads this value, to note the gap between the branch and the new epoch.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)

@@ -56,17 +56,21 @@ class Pace:
     """
 
     def __init__(self, history: str = "") -> None:
+        # The id of the job's history that is measured. The key "history" in `status` is unrelated.
         self.history = history
         self._step = -1
         # The first step that a heartbeat reported. After a resume, it is the checkpoint's step.
         self._first_step = -1
         self._stepped_at = 0.0
+        # The seconds since the job's first step, split by what they were spent on.
         self._time = JobTime()
-        # Of the members' own measurements, the one with the most groups, and then the most steps.
+        # Each member reports how fast it has seen the job step with all its groups. This is the
+        # report with the most groups, and among those the one with the most steps.
         self._full_pace = FullPace()
         self._saved_at: float | None = None
         # When the newest save that has failed began, and why it failed.
         self._failed_save: tuple[float, str] | None = None
+        # The latest step for which a loss was reported, and that loss.
         self._loss: tuple[int, float] | None = None
         # These are the samples of the last RECENT_S, each a time and a step.
         self._recent: collections.deque[tuple[float, int]] = collections.deque(
@@ -89,6 +93,7 @@ class Pace:
             self._recent.clear()
             self._points.clear()
         if beat.step > self._step:
+            # The time until the first step includes the job's start, so it is not recorded.
             if self._step > self._first_step:
                 self._durations.append((now - self._stepped_at) / (beat.step - self._step))
             self._step = beat.step
@@ -113,6 +118,7 @@ class Pace:
 
     def _note_saves(self, beat: Heartbeat, now: float) -> None:
         """Keep the newest checkpoint and the newest failure. Their writers may differ."""
+        # An age of 0 means that the member knows of no checkpoint.
         if beat.saved_s_ago:
             saved_at = now - beat.saved_s_ago
             if self._saved_at is None or saved_at > self._saved_at:
@@ -137,6 +143,7 @@ class Pace:
         steps per second since the previous point, and the loss.
         """
         pairs = itertools.pairwise(self._points)
+        # The first two fields of a point are its time and its step.
         history = [(after, _rate(before[:2], after[:2])) for before, after in pairs]
         current: float | None
         usual: float | None
@@ -181,6 +188,7 @@ def _usual(history: list[tuple[_Point, float]]) -> float | None:
     stepping = [(point.groups, rate) for point, rate in history if rate > 0]
     if len(stepping) < POINTS_ENOUGH:
         return None
+    # "All groups" is the largest number of groups that at least POINTS_ENOUGH points have reached.
     all_groups = sorted(groups for groups, _ in stepping)[-POINTS_ENOUGH]
     return statistics.median_high(rate for groups, rate in stepping if groups >= all_groups)
 
@@ -288,6 +296,8 @@ class Stragglers:
             of_peers = [peer.get(section, 0.0) for peer in peers] or [0.0]
             excess_ms[section] = ms - statistics.median(of_peers)
         where = max(excess_ms, key=excess_ms.__getitem__)
+        # MODEL is the section of the forward and backward pass. `slowest_rank` is the rank that
+        # spends the most time outside of it, so it explains only the other sections.
         if row.slowest_rank is not None and where != MODEL:
             where += f" on its rank {row.slowest_rank}"
         return (

@@ -72,7 +72,10 @@ class ProgressJudge:
     def __init__(
         self, *, timeout_s: float | None = None, floor_s: float = 10.0, initial_s: float = 300.0
     ) -> None:
-        """`timeout_s` replaces the learned limit. `initial_s` is the long fixed limit."""
+        """`timeout_s` replaces the learned limit, and `floor_s` is the least that can be learned.
+
+        `initial_s` is the long fixed limit.
+        """
         self._timeout_s = timeout_s
         self._floor_s = floor_s
         self._initial_s = initial_s
@@ -84,7 +87,7 @@ class ProgressJudge:
         self._waiting_in_earnest: dict[MemberId, None] = {}
         # The latest time at which any member began to wait.
         self._waited_since = 0.0
-        # Each member's last recovery took this long.
+        # How long each member's last transfer of the state from other members took.
         self._recovery_s: dict[MemberId, float] = {}
         # How often the others have gone on without each newcomer, by replica_id.
         self._went_on_without: dict[str, int] = {}
@@ -148,6 +151,7 @@ class ProgressJudge:
                 return None
             if not laggard.is_asked:
                 deadlines.append(self._awaited_since(laggard) + self.limit_of(laggard.beat))
+        # The latest deadline counts, since nobody is stuck until all laggards are past their limit.
         return max(deadlines, default=None)
 
     def ask(self, now: float) -> list[MemberId]:

@@ -8,6 +8,10 @@ leaves it out.
 A proposal handles a planned change: it adds joiners or removes leavers, and the members adopt it at
 a step boundary.
 
+The *known* members are those of the current quorum and of all outstanding proposals. A member has
+*departed* once it has sent Goodbye. The *roster* lists the processes (*peers*) and their
+connections (*links*). Methods return *effects*: things for the caller to send, log or persist.
+
 These are rules G1 to G5 and G7 of docs/protocol.md.
 """
 
@@ -92,6 +96,7 @@ class Reconfigurer:
         state = self._state
         self._joiners.pop(member, None)
         if cause in KNOWN_DEAD and member in state.known_members:
+            # A group is *gone* if it is certain that none of its processes holds state.
             state.note_gone(member.replica_id)
         if member in state.suspects:
             if cause is Cause.PROCESS_EXITED or state.suspects[member] in WEAK_EVIDENCE:
@@ -292,6 +297,7 @@ class Reconfigurer:
         match count_round(view):
             case Pending(why):
                 return self._say_waiting(why)
+            # Lost means that nobody holds the state, and `is_unused` that no step ever committed.
             case Lost(is_unused) if is_unused:
                 return self._abandon_founding()
             case Lost():
@@ -374,6 +380,7 @@ class Reconfigurer:
         state.wanted = None
         suspects = dict(state.suspects)
         state.suspects.clear()
+        # A restarted group is *relieved* of further steps once all older members have finished.
         relieved = tuple(m for m in state.ending.relieved_in(old) if m in kept)
         for member in left_out:
             if member not in state.departed:
@@ -381,6 +388,7 @@ class Reconfigurer:
             state.departed.pop(member, None)
             state.leaving.pop(member, None)
         out.append(state.persist())
+        # Those who have the old member list get only the difference, and the others the whole list.
         for change, links in self._roster.split_by_known(new, old, survivors):
             grant = Grant(
                 round=round_.id,
@@ -551,6 +559,7 @@ class Reconfigurer:
             self._has_awaited_joiners = False
         if state.round is not None or current is None or not current.members:
             return []
+        # `state.wanted` is the newest proposal, if all current members were sent it.
         if not (self._joiners or state.leaving or state.wanted or self.is_stopped):
             return []
         if now < self._propose_at:
@@ -603,6 +612,8 @@ class Reconfigurer:
     def _expects_successor(self, now: float) -> bool:
         """Return whether a group may still get ready to take over from the last members."""
         waiting = filter(None, map(self._roster.of, self._joiners))
+        # No joiner can come if there is none, or if each one either runs another release of
+        # Everstep (`kept_out_for`) or has stopped trying to join (`stays_out_for`).
         if all(peer.kept_out_for or peer.heartbeat.stays_out_for for peer in waiting):
             return self.stays_until is not None
         # A joiner is connected but not ready, and may hang. So it gets a single short wait.
@@ -637,6 +648,7 @@ class Reconfigurer:
             if not self._runs_release(peer, of_members):
                 continue
             # A joiner whose script still computes was left out, and has not noticed that yet.
+            # One that is *away* has failed in a try to join, and must not be let in again yet.
             if not is_of_the_script(peer.heartbeat) and not peer.is_away:
                 added[member] = self._state.ending.as_joiner(peer.address)
         return added

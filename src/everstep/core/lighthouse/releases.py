@@ -12,6 +12,8 @@ from everstep.core.lighthouse.lighthouse_state import JobState, Peer
 from everstep.core.messages import Effect, Log, Refused, Waiting
 from everstep.core.types import MemberId, RefusalCode
 
+# The refusal for a joiner that was kept out while the job trained on, once all members are gone.
+# The checkpoint that it has loaded may be outdated, so the job must not begin anew from it.
 OUTLIVED = Refused(
     RefusalCode.JOB_ENDED,
     "the workers of the other release, for which this group has waited, are gone: start it again, "
@@ -20,7 +22,10 @@ OUTLIVED = Refused(
 
 
 def of_job(state: JobState) -> tuple[str, ...] | None:
-    """Return the releases that a member has named in its Hello, or None if no member was heard."""
+    """Return the releases that a member has named in its Hello, or None if no member was heard.
+
+    Hello is a group's first message on a connection. It lists each release that its ranks run.
+    """
     members = state.current.member_ids if state.current is not None else ()
     heard = (peer for peer in map(state.roster.of, members) if peer is not None)
     return next((peer.hello.releases for peer in heard), None)
@@ -47,6 +52,7 @@ def tell(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]:
         why = why_it_waits(peer, of_members)
         if why and why != peer.kept_out_for:
             peer.kept_out_for = why
+            # The first message warns the user. The second tells the joiner what it is waiting for.
             out += state.roster.send(Waiting(why, is_warning=True), [peer.member])
             out += state.roster.send(Waiting(why), [peer.member])
             out.append(Log("another release waits", {"member": str(peer.member), "why": why}))

@@ -16,6 +16,15 @@ to a group that joined later. So a lighthouse that has lost its record first wai
 
 If a member does hold it, the served state and the strangers' are *rivals*, and the operator chooses
 between them.
+
+A *Hello* is the first message of a process on a new connection. These parts of JobState are used:
+
+- `issued` is the branch of all quorums that the record has issued, proposed ones included.
+- `closed` has the branches whose state is obsolete.
+- `missed` has the groups that may hold state outside of the current quorum. `miss` adds one.
+- `gone` has the groups that certainly hold no state.
+- `is_clueless` means that the lighthouse does not know which groups may hold state.
+- `gives_up` means that the operator has given up the members' state, and no new history has begun.
 """
 
 import msgspec
@@ -40,7 +49,8 @@ class _Unheard(msgspec.Struct):
     No branch identifies that state, so it is recognised by the group's name alone.
     """
 
-    # The groups that were missed at the order, or None if nobody knew which groups exist.
+    # The groups that were missed when the operator gave the state up, or None if nobody knew which
+    # groups exist.
     missed: frozenset[str] | None
     # These groups have started anew. State that turns up under their names may be any other.
     started_anew: set[str]
@@ -58,7 +68,7 @@ class Strangers:
         self._roster = state.roster
         self._changes = changes
         # The operator started a new history while absent groups might still have held state.
-        # The order holds until the job ends.
+        # That state stays given up until the job ends.
         self._given_up_unheard: _Unheard | None = None
         self._has_operator_given_up = False
         # The quorum that was current when `tidy` last ran.
@@ -140,6 +150,8 @@ class Strangers:
         """Return whether the job resumes from a checkpoint that has all of this process's steps."""
         state = self._state
         report = hello.report
+        # `start_step` is the checkpoint's step. It is -1 if the job still runs this process's own
+        # history, or if no group waits to begin a new one.
         if state.current is not None:
             start_step = state.start_step if branch.history != state.history else -1
         else:
@@ -180,6 +192,8 @@ class Strangers:
             and branch.continues(served)
             and not state.has_issued(hello.lighthouse, branch.newest)
         )
+        # Even a process without state may have heard of a later quorum. `has_passed` only compares
+        # quorum ids, so the branch needs no history.
         knows_more = (
             newest is not None
             and self._is_news(hello)
@@ -201,6 +215,7 @@ class Strangers:
         newest = hello.report.newest
         if newest is None or state.has_issued(hello.lighthouse, newest):
             return False
+        # `counter` is the highest quorum id in the record as it was loaded, or in a Hello since.
         return hello.lighthouse != state.lighthouse or newest > state.counter
 
     def _hear_of_peers(self, hello: Hello, now: float) -> list[Effect]:
@@ -216,7 +231,10 @@ class Strangers:
         return [state.persist()] if any(are_new) else []
 
     def _note_ids(self, hello: Hello) -> None:
-        """Begin a later epoch if needed, so that the next ids are new to this process."""
+        """Begin a later epoch if needed, so that the next ids are new to this process.
+
+        The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number.
+        """
         state = self._state
         newest = hello.report.newest or QuorumId(0, 0)
         is_ours = hello.lighthouse == state.lighthouse
@@ -262,6 +280,7 @@ class Strangers:
         state.is_clueless = False
         peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
         are_new = [state.miss(group, now, branch) for group in (name, *peers)]
+        # `miss` leaves an existing entry as it is, but this group's branch may have changed.
         state.missed[name] = Missed(now, branch)
         return [state.persist(), *out] if any(are_new) else out
 

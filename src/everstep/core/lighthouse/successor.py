@@ -23,6 +23,8 @@ class Successor(LighthouseMachine):
         self._member_of: dict[str, MemberId] = {}
         for member in state.known_members:
             workers = state.workers_of(member)
+            # A worker's name is "" if no agent started it. Nobody would report such a worker, so
+            # its member keeps the long wait.
             if workers and all(workers):
                 self._member_of |= dict.fromkeys(workers, member)
                 self._workers.without_agent.add(member)
@@ -45,5 +47,7 @@ class Successor(LighthouseMachine):
         if member is None or any(each in self._member_of for each in state.workers_of(member)):
             return
         self._workers.without_agent.discard(member)
+        # Extend the wait only if the member is still awaited. The failure detector stops watching
+        # a member once it suspects it of being dead.
         if member in state.may_return_until and self._detector.is_watched(member):
             state.expect_back(member, state.began_at + self._config.return_timeout_s)

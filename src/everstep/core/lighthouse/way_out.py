@@ -27,6 +27,7 @@ class Rival(msgspec.Struct, frozen=True):
 def missed_groups(state: JobState, now: float) -> dict[str, float]:
     """Return the groups that the job waits for because they may hold its state, and since when."""
     if state.current is None:
+        # There is no quorum. A stranger counts as missed only once it has fallen silent.
         missed = {name: missed.since for name, missed in state.missed.items()}
         for name, stranger in state.strangers.items():
             missed[name] = stranger.heard_at
@@ -35,7 +36,10 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
         return missed
     if state.round is None:
         return {}
+    # A failure round is open. `reports` has the members' answers so far, and `round.missing` has
+    # the members whose answers the round still waits for.
     reports = state.round.reports
+    # This is true if a member that has answered holds the training state.
     is_held = any(report.has_state for report in reports.values())
     missed = {}
     for member in state.known_members:
@@ -62,8 +66,10 @@ def has_just_begun(state: JobState, now: float) -> bool:
     if state.ended or now >= state.began_at + state.config.return_timeout_s:
         return False
     if state.current is None:
-        # In epoch 1 no record was loaded, and only strangers tell of an earlier lighthouse.
+        # The epoch grows with each start of the lighthouse. In epoch 1 nothing was loaded from the
+        # journal, so only strangers can show that there was an earlier lighthouse.
         is_successor = state.epoch > 1 or bool(state.strangers)
+        # `is_clueless` means that the lighthouse does not know which groups may hold state.
         return state.is_clueless or (is_successor and bool(missed_groups(state, now)))
     is_anybody_unheard = any(member in state.may_return_until for member in state.known_members)
     return is_anybody_unheard and (bool(missed_groups(state, now)) or not state.roster.groups)

@@ -7,6 +7,10 @@ A *move* is what the training thread is to do next: build a process group, recov
 The moves are the same as in replica.py, except that a follower sends its *ballot* to the leader,
 which casts the group's vote. A *batch* is one attempt at a step, and a *beat* is a follower's
 heartbeat to the leader.
+
+The base class (replica_state.py) has the fields that a View fills. A group is *settled* once a new
+quorum's first collective has ended and the group holds the state. It is *frozen* from the Notice of
+a failure round until its Grant.
 """
 
 import msgspec
@@ -202,6 +206,8 @@ class Follower(ReplicaState):
         if gets_state and has_fetched:
             self._has_to_apply = True
         if view.evictions != self.evictions and self.lineage is not None:
+            # The group has lost its state. Remember the batch under way, and how many of its units
+            # the script has been given.
             self._dropped = (self.batch, self.units)
         is_new_round = view.round != self.round
         self._copy(view)
@@ -211,6 +217,7 @@ class Follower(ReplicaState):
             self._severed = view.severed
             out.append(Sever(view.severed))
         if is_new_round:
+            # Confirm to the leader that this rank has aborted its collectives for this round.
             out.append(Tell(RankFroze(view.round)))
         return out
 
@@ -285,6 +292,7 @@ class Follower(ReplicaState):
                 }
                 out.append(Log("collective failed", fields))
             case StepAside():
+                # This joiner cannot go on in the quorum. It waits as after a failed collective.
                 if event.quorum_id != quorum_id:
                     return []
                 self._told[CollectiveFailed] = quorum_id

@@ -13,7 +13,12 @@ a Notice is the lighthouse's message that a member has failed.
     Goodbye                             is sent when all ranks have left
 
 A *ballot* is one rank's part of the group's vote, and a *batch* is one attempt at a step. A rank's
-report names its quorum, step and attempt, so that a late report changes nothing.
+report names its quorum, step and attempt, so that a late report changes nothing. A *drain* is a
+request to leave the job, and a *setback* is anything that keeps a joiner from catching up.
+
+The machine does no I/O, but returns *effects* for its caller to carry out: Send goes to the
+lighthouse, Tell goes to the followers, and Sever aborts collectives. A *view* is the part of the
+leader's state that the followers need. They are sent it whenever it changes.
 """
 
 import collections
@@ -96,6 +101,8 @@ class Leader(Replica):
         # The quorum and the attempt that `_reports` belong to.
         self._quorum_id: QuorumId | None = None
         self._key: StepKey | None = None
+        # This tracks the followers' heartbeats, and holds back messages to the lighthouse while the
+        # leader cannot speak for every rank.
         self._vouching = Vouching(range(1, group_size), now)
         # This group trains without a lighthouse.
         self._is_alone = False
@@ -246,10 +253,12 @@ class Leader(Replica):
                 return super().receive(reports[OWN], now)
             case StateRecovered() if self.lineage is None:
                 out = super().receive(event, now)
+                # The lineage is set now, unless replica.py has ignored the event.
                 self._has_to_apply |= self.lineage is not None
                 # The heartbeat shows at once that the group's recovery has ended.
                 return [*out, *self._send(self.heartbeat(now))]
             case UnitReduced():
+                # An attempt may have several units of reductions, and each is reported anew.
                 reports.clear()
                 return super().receive(event, now)
             case Compared():
@@ -276,6 +285,8 @@ class Leader(Replica):
                 out.append(effect)
             elif not isinstance(effect, Send) or self._vouching.may_send(effect, now):
                 out.append(effect)
+        # While the connection to the lighthouse is up, send a held-back Ready or Hello that is due.
+        # replica.py answers LinkUp with a new Hello.
         if self._is_up:
             if self._vouching.takes_ready(self.round):
                 out += self._send(Ready(self.round, self.report()))
@@ -367,6 +378,8 @@ def _objection(ballots: list[Ballot]) -> str:
     for rank, ballot in enumerate(ballots):
         if ballot.objection:
             return ballot.objection if rank == OWN else f"rank {rank}: {ballot.objection}"
+    # `shares` is a digest of how many samples each member has drawn. `reduced_in` is the quorum in
+    # which the step's first reductions were made.
     if len({(ballot.shares, ballot.reduced_in) for ballot in ballots}) > 1:
         return "the ranks of this group contributed different numbers of batches"
     return ""

@@ -53,7 +53,7 @@ class Setback(enum.IntEnum):
     UNSETTLED = 2
     # Its script does something different from the other members' scripts.
     ELSEWHERE = 3
-    # Its script has objected to a step that the others have committed.
+    # Its script has voted against a step that the others have committed.
     OBJECTED = 4
 
 

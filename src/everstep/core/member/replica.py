@@ -21,6 +21,10 @@ lock, and every call is one critical section:
   It does that, and reports the result as an event. A result that arrives after a freeze, or from an
   older quorum, changes nothing (L7).
 
+The machine does no I/O, but returns *effects* for its caller to carry out. For example, Send is a
+message to the lighthouse, and Sever aborts a quorum's collectives. The machine's fields are
+described in its base class, in replica_state.py.
+
 A step goes through these phases. After the vote, the next step or the next attempt begins.
 
     RUNNING --UnitReduced, any number--> RUNNING --cast_vote--> VOTING --VoteEnded--> RUNNING
@@ -160,12 +164,14 @@ class Replica(ReplicaState):
                 return self._compared(event, now)
             case AskToLeave(grace_s):
                 self.wants_to_leave = True
+                # A grace period of 0 means no deadline. Of several deadlines, the earliest counts.
                 if grace_s > 0:
                     self._leave_at = min(now + grace_s, self._leave_at or math.inf)
                 if self.quorum is None:
                     return self._leave("drained before it had joined")
                 return self._send(Drain())
             case Leave(reason, has_finished):
+                # A group that was asked to leave, or has no state, has not finished the training.
                 is_departure = self.is_departing or not self.holds_state
                 goodbye = self._leave(reason, has_finished=has_finished and not is_departure)
                 # A last heartbeat lets people see the step that this member has reached.
@@ -195,6 +201,7 @@ class Replica(ReplicaState):
         if self._may_be_late and now >= self._look_at:
             out += self._step_aside_if_late(now)
         if self._leave_at is not None and now >= self._leave_at and not self.has_left:
+            # `_cut` aborts this member's collectives, since it may be waiting in one.
             out += [*self._leave("drained: nobody took its place in time"), *self._cut()]
         return out
 
@@ -275,7 +282,7 @@ class Replica(ReplicaState):
             # Drop the cached member lists: the new lighthouse does not know those quorums.
             self._lists.clear()
         self.lighthouse = message.lighthouse
-        # The ranges of ids that the lighthouse's journal does not cover. Hello reports them back.
+        # The lighthouse's journal does not cover these ranges of quorum ids. Hello repeats them.
         self._gaps = message.gaps
         self._stranger_because = ""
         self.member = message.member
@@ -290,6 +297,7 @@ class Replica(ReplicaState):
         """Answer with Ready (L1). A member with state freezes; one without leaves its quorum."""
         if message.round < self.round:
             return []
+        # `_gone` is an ordered set of the members that seem to have failed. A Hello names them.
         self._gone |= dict.fromkeys(message.victims)
         out: list[Effect] = []
         if message.round > self.round:
@@ -324,6 +332,7 @@ class Replica(ReplicaState):
         if not new.is_member(self.member):
             raise LocalProtocolError(f"grant {grant.quorum_id} without its receiver {self.member}")
         how = self._apply_action(grant)
+        # A relieved member votes on no further step, since the older members have finished the job.
         self.is_relieved = self.is_relieved or self.member in grant.relieved
         self._proposals.clear()
         self.is_frozen = False
@@ -374,6 +383,8 @@ class Replica(ReplicaState):
             return self._send(
                 Failed(new.id, None, "it had left this group while its link was down")
             )
+        # A member is *away* from a failed try to catch up until its script begins an iteration.
+        # `founding` is the first lineage of a new history, or None if the quorum begins none.
         if self.is_away and switch.founding is None:
             self._left_quorum = new.id
             why = "it was invited while it was away"
@@ -383,6 +394,7 @@ class Replica(ReplicaState):
             # A new history begins, so this member's failures to join the old one no longer count.
             self.is_away = False
             self._setbacks.clear()
+        # The others copy the founder's initial state. Without a founder, each keeps its own.
         if switch.founding is not None and switch.founder in (None, self.member):
             self.lineage = switch.founding
             self._has_older_state = False
@@ -447,7 +459,9 @@ class Replica(ReplicaState):
     def _drop_state(self) -> None:
         """Give up the state, which no longer counts. The member will fetch the others' state."""
         if self.lineage is not None:
+            # A slow rank of this group must still get the units that the other ranks were given.
             self._dropped = (self.batch, self.units)
+            # The tensors of a member that was whole still hold its state, which is now outdated.
             self._has_older_state = not self.is_partial
         self.lineage = None
         self.is_partial = False
@@ -466,6 +480,8 @@ class Replica(ReplicaState):
         match event:
             case LookForDonor():
                 config = self.config
+                # A donor is a member from which this group can copy the state. `_lends_at` has one
+                # address for each rank of this group.
                 ranks = len(self._lends_at)
                 return self._send(
                     AskDonor(config.releases, config.min_replicas, config.replica_id, ranks)
@@ -474,6 +490,8 @@ class Replica(ReplicaState):
                 is_current = self.quorum is not None and quorum_id == self.quorum.id
                 return self._step_aside(setback, detail, now) if is_current else []
             case Returned():
+                # The script has begun an iteration, so the group may join again. But a group that
+                # has failed to join too often stays out.
                 self.is_away = self.stays_out
                 return self._send(self.heartbeat(now))
 
@@ -536,6 +554,7 @@ class Replica(ReplicaState):
         A member that has sent WHOLE stops being partial, but only if the step has committed.
         """
         said = {rank: ended.standings[rank] for rank in self.partial}
+        # If the step has aborted, WHOLE falls back to CHECKING, the standing just before it.
         self.partial = {
             rank: min(standing, Standing.CHECKING)
             for rank, standing in said.items()
@@ -546,6 +565,7 @@ class Replica(ReplicaState):
             self._hold_state()
 
     def _hold_state(self) -> None:
+        """Forget the earlier failures to join, now that this member is whole."""
         self.has_dropped = False
         self._setbacks.clear()
         self.needs_all_at_once = False
@@ -627,6 +647,7 @@ class Replica(ReplicaState):
             # A partial member's objection counts only against itself (P2).
             self.vote = not ballot.objection or self.is_partial
             self.objection = ballot.objection
+        # This entry extends the lineage if the step commits.
         self.tag = LineageEntry(
             self.step + 1, self.attempt, ballot.reduced_in, ballot.contributors, ballot.samples
         )
@@ -640,6 +661,7 @@ class Replica(ReplicaState):
         """Return the standing to send with this member's vote, or None if all members are whole."""
         if not self.partial:
             return None
+        # A partial member that objects to the step must not become whole by it.
         if self.is_partial and ballot.objection:
             return min(ballot.standing, Standing.CHECKING)
         return ballot.standing if self.is_partial else Standing.WHOLE
@@ -707,12 +729,14 @@ class Replica(ReplicaState):
             return []
         self.vote_to_count = None
         out: list[Effect] = []
+        # A group whose own weights differ reports that. So does the quorum's first member.
         is_odd = event.difference is Difference.HERE
         if event.detail and (is_odd or self.rank == 0):
             out.append(
                 Log("replicas differ", {"quorum": str(event.quorum_id), "detail": event.detail})
             )
             out += self._send(Diverged(event.quorum_id, event.detail, is_odd))
+        # NONE means that this group's weights are right, even if another group's differ.
         if event.difference is Difference.NONE:
             return out + self._vote_ended(msgspec.structs.replace(ended, are_equal=True), now)
         if event.difference is Difference.NO_MAJORITY:
@@ -728,6 +752,7 @@ class Replica(ReplicaState):
         """Commit or abort the step, and adopt a proposal that all members voted for (T4)."""
         if not self._is_live(event.quorum_id) or self.phase is not Phase.VOTING:
             return []
+        # The members' digests of their weights differ. The outcome waits for `_compared`.
         if not event.are_equal:
             self.vote_to_count = event
             return []

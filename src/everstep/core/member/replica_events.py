@@ -42,9 +42,12 @@ class ReplicaConfig:
     # Whether the lighthouse's Notice of a failure aborts the running collectives
     # (EVERSTEP_PROACTIVE_RECOVERY). If False, the member waits until they fail by themselves.
     aborts_on_notice: bool = True
+    # The names that the agents gave to the group's processes, by rank.
     workers: tuple[str, ...] = ()
+    # The script's file name, and the releases of Everstep that the group's ranks run.
     script: str = ""
     releases: tuple[str, ...] = ()
+    # If an operator drains the job's last group, it waits this long for another to take its state.
     drain_grace_s: float = 0.0
     # A collective that takes longer than this counts as failed, even if no failure was reported.
     collective_timeout_s: float = 300.0
@@ -62,7 +65,7 @@ class Wait(msgspec.Struct, frozen=True):
 class Build(msgspec.Struct, frozen=True):
     """Build this quorum's process group, and exchange `claim` in its first collective, the barrier.
 
-    Then report BarrierEnded.
+    Then report BarrierEnded. The claim tells the other members which state this one holds.
     """
 
     quorum: Quorum
@@ -391,7 +394,8 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
 class RankBeat(msgspec.Struct, frozen=True, array_like=True, tag="beat"):
     """A follower's heartbeat to its leader. The fields mean the same as in Heartbeat.
 
-    While one rank is silent, the leader sends no heartbeat for the group (vouching.py).
+    Heartbeat (core/messages.py) is what the leader sends to the lighthouse for the whole group.
+    While one rank is silent, the leader sends none (vouching.py).
     """
 
     activity: Activity = Activity.STARTING
@@ -424,7 +428,7 @@ ToLeader = RankBeat | RankFroze | RankDid
 class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=True):
     """The leader's state, as far as the followers need it. The leader sends it on every change.
 
-    A field without a comment is the attribute of that name in ReplicaState.
+    A field without a comment is the attribute of that name in ReplicaState (replica_state.py).
     """
 
     member: MemberId
@@ -440,7 +444,9 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     # The number of final units in this attempt. Every rank's script gets them, whatever fails.
     units: int
     evictions: int
+    # The quorum's barrier has ended, and this group holds the state.
     is_settled: bool
+    # The lighthouse has announced a failure (Notice), and has not granted the next quorum yet.
     is_frozen: bool
     # A collective has failed, and the lighthouse has not decided yet.
     is_in_doubt: bool

@@ -136,7 +136,8 @@ class ReplicaState:
         self.quorum: Quorum | None = None
         # The quorum's barrier has ended, and this member holds the state.
         self.is_settled = False
-        # Who takes over the state from whom. It is computed from the claims sent in the barrier.
+        # Who takes over the state from whom. It is computed from the *claims*, in which the members
+        # tell each other in the barrier what state they hold.
         self.plan: RecoveryPlan | None = None
         self.min_replicas = config.min_replicas
         # What it waits for while it has no quorum, for the log.
@@ -181,7 +182,8 @@ class ReplicaState:
         self._gone: dict[MemberId, None] = {}
         # How often it has lost its state.
         self.evictions = 0
-        # The batch that was under way when it last lost its state, and the units given in it.
+        # The batch (the step and attempt) that was under way when it last lost its state, and how
+        # many units the script had got in that batch.
         self._dropped: tuple[Batch, int] | None = None
         # It has dropped its state since it last entered a quorum, because its weights differed or
         # because it was only a partial member.
@@ -255,8 +257,10 @@ class ReplicaState:
     def book(self, move: Move, now: float) -> None:
         """Tell the stopwatch what this move's time counts as, such as training or waiting.
 
-        The training thread calls this under the lock, before it makes the move.
+        A *move* is what the training thread must do next (`next_move`). That thread calls this
+        under the lock, before it makes the move.
         """
+        # A collective has failed, or a failure round has begun since the last call.
         is_struck = self._doubt_at is not None or self.round != self._round_booked
         if is_struck and self.lineage is not None:
             self.stopwatch.note_failure(now)
@@ -275,6 +279,7 @@ class ReplicaState:
         is_short = (
             isinstance(move, Wait) and self.quorum is not None and self._is_short(self.quorum)
         )
+        # Some members have entered this quorum without state, and no step has committed since.
         awaits_joiners = (
             self.plan is not None and self.plan.source_of and self.plan.lineage.step == self.step
         )
@@ -308,6 +313,7 @@ class ReplicaState:
             saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
             failed_save=(max(0.0, now - failed[0]), failed[1]) if failed is not None else None,
             loss=self.loss,
+            # After a restart, a loop that counts by itself may run past the job's last step.
             may_overrun=self.counts_by_itself and self.has_returned,
             is_partial=self.is_partial,
             is_away=self.is_away,
@@ -580,6 +586,7 @@ class ReplicaState:
         return quorum
 
     def _plan(self, claims: tuple[Claim, ...]) -> RecoveryPlan:
+        """Compute the recovery plan. The simulator in the tests overrides this method."""
         return plan_recovery(claims)
 
     # ---- steps and attempts

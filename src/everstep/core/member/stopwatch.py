@@ -4,7 +4,7 @@ The training thread tells the Stopwatch of each change. Heartbeats, `Manager.met
 goodput are all computed from it. From the heartbeats the lighthouse learns who is stuck or slow.
 Only one rule of the member depends on the Stopwatch: a joiner whose first steps are too slow leaves
 the quorum for a while (partial.py). A *section* is a named span of time, in which the member does
-not count as stuck.
+not count as stuck. A *stretch* of computing lasts from a `mark` of COMPUTING to the next `mark`.
 
 The training thread writes without the state machine's lock, and other threads read at any time. So
 values that belong together are kept in a tuple, which is replaced in one assignment.
@@ -40,6 +40,7 @@ class Stopwatch:
     steps: int = 0
     # The longest time that the script has lately computed without waiting for other members.
     longest_s: float = 0.0
+    # This process's total time in each *account*, such as training, recovering or waiting.
     ledger: Ledger = dataclasses.field(default_factory=Ledger)
     # The time of the whole job, as heartbeats report it. engine/job_time.py adds the ledger to it.
     job_time: JobTime = dataclasses.field(default_factory=JobTime)
@@ -61,7 +62,8 @@ class Stopwatch:
     # The seconds that the script has computed, by the name of what it did, up to `_counted_at`.
     _computed_s: dict[str, float] = dataclasses.field(default_factory=dict)
     _counted_at: float = 0.0
-    # The part of its loop that the script is in: MODEL or BETWEEN.
+    # The part of its loop that the script is in: MODEL (the forward and backward pass), or BETWEEN
+    # (its own code between steps).
     _part: str = MODEL
     # Whether the script's module reports its forward passes. If not, all time counts as MODEL.
     _shows_passes: bool = False
@@ -86,7 +88,7 @@ class Stopwatch:
         self._had_section = bool(self._sections)
 
     def note_failure(self, now: float) -> None:
-        """Note a failure. The time of the current activity so far counts as DETECTING."""
+        """Note a failure. The current activity's time so far counts as spent on detecting it."""
         if not self.is_disturbed:
             self.is_disturbed = True
             _, since = self.doing
@@ -100,6 +102,7 @@ class Stopwatch:
         """
         self._count(now)
         activity, _ = self.doing
+        # OF_THE_SCRIPT is COMPUTING and EVALUATING, in which the thread waits for nobody.
         if activity in OF_THE_SCRIPT:
             self.doing = (Activity.EVALUATING, now)
 

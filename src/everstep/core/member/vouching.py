@@ -4,6 +4,8 @@ A rank that is stopped or unreachable must not hide behind a healthy leader. The
 then look silent to the lighthouse, as a single process would. So the leader sends heartbeats and
 Hello only while it hears from every rank. And it sends Ready, its answer in a failure round, only
 when every rank has aborted its collectives. The other ranks are the leader's *followers*.
+
+Hello is the first message on each new connection to the lighthouse, and Welcome is the answer.
 """
 
 from collections.abc import Iterable, Mapping
@@ -36,7 +38,7 @@ class Vouching:
         # The heartbeat interval, or 0 until the Welcome. A rank not heard for this long is silent.
         self.interval_s = 0.0
         # For each follower: when it was last heard, its latest heartbeat, and the newest failure
-        # round for which it has aborted its collectives.
+        # round for which it has *frozen*, that is, aborted its collectives.
         self.heard_at = dict.fromkeys(ranks, now)
         self.beats: dict[int, RankBeat] = {}
         self._froze: dict[int, FailureRound] = dict.fromkeys(self.heard_at, NO_ROUND)
@@ -114,8 +116,8 @@ class Vouching:
 def _computed_by_group(by_rank: Mapping[int, Mapping[str, int]]) -> dict[str, int]:
     """Merge the ranks' computing times, by taking the maximum under each name.
 
-    For MODEL it takes the minimum. Fast ranks wait for slow ones within the forward and backward
-    pass, so the shortest time is the true one.
+    For MODEL, the name of the forward and backward pass, it takes the minimum. Fast ranks wait for
+    slow ones within that pass, so the shortest time is the true one.
     """
     group: dict[str, int] = {}
     for computed_ms in by_rank.values():

@@ -1,4 +1,6 @@
-"""Decides when enough nodes have arrived for a rendezvous round, or for seats.py to number them.
+"""Decides when enough nodes have arrived for a rendezvous round.
+
+With `--replica-groups auto`, seats.py uses the same rules to decide when to number the groups.
 
     nodes that have arrived                                       the round is
     max_nodes, and no living node of the last round is absent     complete at once
@@ -34,7 +36,7 @@ class Barrier:
     """
 
     def __init__(self) -> None:
-        # These nodes wait, in the order in which they came.
+        # These nodes wait, in the order in which they came. The dict serves as an ordered set.
         self.here: dict[str, None] = {}
         # These are the living nodes of the last round, with their ranks.
         self.previous: dict[str, int] = {}
@@ -83,6 +85,7 @@ class Barrier:
         if count < spec.min_nodes:
             self.last_call_at = None
             return Verdict.FAIL if now >= self.fail_at else Verdict.WAIT
+        # These are the table's first two rows. `previous` is empty before the first round.
         if not self.absent and (count >= spec.max_nodes or self.previous):
             return Verdict.COMPLETE
         if self.last_call_at is None:

@@ -30,7 +30,8 @@ class Exclusions:
 
     def __init__(self) -> None:
         self._reasons: dict[str, str] = {}
-        # For each machine, the losses of its agents, by the nonce of the process that was lost.
+        # For each machine, the losses of its agents, by the nonce (a random id) of the process that
+        # was lost. `Newest` is a dict that drops its oldest key when it is full.
         self._losses: dict[str, dict[str, _Loss]] = Newest(LOST_KEPT_MAX)
         # This grows with every change of the list.
         self.version = 0
@@ -70,6 +71,7 @@ class Exclusions:
         # If the very process that was lost comes back, its machine had not failed.
         losses.pop(node.nonce, None)
         recent = [loss for loss in losses.values() if now - loss.at < HOUR_S]
+        # A `failures_max` of 0 sets no limit.
         has_failed_too_often = 0 < node.failures_max <= len(recent)
         if not has_failed_too_often or node.excluded_as in self._reasons:
             return ""

@@ -135,9 +135,12 @@ class NodeMachine:
             case NodesWaiting(count):
                 self.waiting = count
             case Seated(seat) if self.wish is not None:
+                # The *seat* is the number of this node's replica group. It is kept in the wish, so
+                # that the next hello reports it to a lighthouse that may have restarted.
                 self.wish = SeatWish(self.wish.preferred, seat)
             case RendezvousClosed(is_regrouped=True) if self.wish is not None:
-                # This node asked for the regrouping itself, by sending a SeatWish.
+                # The rendezvous was closed so that each node becomes a replica group of its own.
+                # This node has asked for that itself, by sending a SeatWish.
                 pass
             case RendezvousClosed():
                 self.closed = message
@@ -232,6 +235,7 @@ class NodeMachine:
         self.waiting = 0
         self.dissolved = None
         if not self.is_registered:
+            # The hello registers the node, and its `is_joining` asks for the round.
             return [self._hello()]
         return [JoinRound(self._last_round, self.restarts)]
 

@@ -3,7 +3,8 @@
 Releases stay compatible by the rules of core/messages.py.
 
 A "round" is a rendezvous round. When one is complete, each node is told its own rank, the number
-of nodes and the store's address. No message has a list of all nodes.
+of nodes and the store's address. No message has a list of all nodes. A "link" is one connection
+between a node and the lighthouse.
 
 The "world" is the one rendezvous of a job without replica groups. A "seat" is the number of a
 node's own replica group, under `--replica-groups auto` (seats.py).
@@ -207,7 +208,10 @@ class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
 
 
 class WorkersRunning(msgspec.Struct, frozen=True, tag="workers_running"):
-    """The node's agent runs these workers now. They are named as in a member's `Hello.workers`."""
+    """The node's agent runs these workers now.
+
+    A replica group reports the same names to the lighthouse, in `Hello.workers` (core/messages.py).
+    """
 
     workers: tuple[str, ...]
 
@@ -384,6 +388,7 @@ class Fence(msgspec.Struct, frozen=True, tag="fence"):
 class ShowLogs(msgspec.Struct, frozen=True, tag="show_logs"):
     """The operator wants to read the ends of the workers' logs. The node chooses the files."""
 
+    # This identifies the request. The node repeats it in its answer, LogsShown.
     number: int
 
 

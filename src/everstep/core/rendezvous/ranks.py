@@ -83,6 +83,7 @@ def _by_domain(nodes: "Sequence[NodeSpec]", domain_size: int) -> list[str]:
     for node in nodes:
         domains.setdefault(node.domain, []).append(node.node_id)
     without_domain = _in_natural_order(domains.pop("", []))
+    # `domain_size` is the number of nodes in a whole domain. 0 means the size of the largest one.
     size = domain_size or max(map(len, domains.values()), default=0)
     whole: list[str] = []
     rest: list[str] = []

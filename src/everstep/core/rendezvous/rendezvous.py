@@ -105,7 +105,11 @@ class RendezvousMachine:
         exclusions: Exclusions | None = None,
         vacancies: Vacancies | None = None,
     ) -> None:
-        """The machines of all groups of a job share `exclusions` and `vacancies`."""
+        """The rendezvous of all groups of a job share `exclusions` and `vacancies`.
+
+        `exclusions` lists the nodes that are barred from the job. `vacancies` says how many nodes
+        each group lacks.
+        """
         self._config = config
         self._vacancies = vacancies if vacancies is not None else Vacancies()
         self._exclusions = exclusions if exclusions is not None else Exclusions()
@@ -114,8 +118,9 @@ class RendezvousMachine:
         self._rounds = Rounds(config, self._roster)
         # Only a world that was regrouped has seats.
         self._seats: Seats | None = None
-        # Maps the nonce of each contender to a time. If the node whose id it claims sends a message
-        # after that time, the node is certainly alive, and the contender is refused.
+        # Maps each contender's nonce, the id of its process, to a time. If the node whose id it
+        # claims sends a message after that time, the node is certainly alive, and the contender is
+        # refused. `Newest` is a dict that keeps only its newest entries.
         self._contenders: dict[str, float] = Newest(CONTENDERS_MAX)
         # The earliest deadline of any node, as `next_deadline` last computed it. A tick that comes
         # much later shows that this process was stopped.
@@ -136,6 +141,7 @@ class RendezvousMachine:
 
     def start(self, now: float) -> list[Effect]:
         self._return_window_ends_at = now + self._config.return_timeout_s
+        # `is_return` says that the job ran before, so nodes of an earlier round may come back.
         if self._config.is_return:
             self._return_until = self._return_window_ends_at
         return []
@@ -236,6 +242,7 @@ class RendezvousMachine:
             self._return_until += more_s
 
     def _lose_late_host(self, now: float) -> list[Effect]:
+        """Treat the node that is to host the round's store as dead if it opens none in time."""
         host_until = self._rounds.host_until
         if host_until is None or now < host_until or self._rounds.host is None:
             return []
@@ -288,7 +295,8 @@ class RendezvousMachine:
     def _on_leave(self, node: Node, reason: str, now: float) -> list[Effect]:
         out = self._remove(node, f"it left: {reason}" if reason else "it left", now)
         if self._exclusions.why(node.spec.excluded_as):
-            # An excluded node will not be back, so another node may take its place at once.
+            # An excluded node will not be back, so another node may take its place at once. A
+            # vacancy is filled only when it is old enough, so this one is dated infinitely early.
             self._vacancies.tell(self._config.group, self._rounds.lacking(), -math.inf)
         elif not self._roster.nodes:
             # The last node has left on purpose, so nobody is to take its place.
@@ -315,6 +323,7 @@ class RendezvousMachine:
     def _on_hello(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Refuse the node, or welcome it and restore the state that it reports."""
         spec = hello.node
+        # A node that is to be a group of its own sends a `wish`, with its seat if it holds one.
         wants_seat = hello.wish is not None and hello.wish.seat is None
         out = self._update_exclusions(hello, now)
         why_excluded = self._exclusions.why(spec.excluded_as)
@@ -335,6 +344,8 @@ class RendezvousMachine:
         return out + self._welcome(link, hello, now)
 
     def _is_from_before_restart(self, hello: NodeHello) -> bool:
+        # `life` is an id that changes when the lighthouse restarts. The hello has the id that the
+        # node was last welcomed with, or "" if it never was.
         return hello.lighthouse not in ("", self._config.life)
 
     def _update_exclusions(self, hello: NodeHello, now: float) -> list[Effect]:
@@ -396,6 +407,8 @@ class RendezvousMachine:
         elif self._closed is not None and not hello.is_joining:
             out.append(self._tell_closed(node))
 
+        # This is the last complete round that the node was in. `hello.is_member` says that the node
+        # believes that it is still in that round.
         last = hello.last
         if last is not None:
             self._rounds.heard_of(last.round)
@@ -436,6 +449,7 @@ class RendezvousMachine:
         self._exclusions.lose(node.spec, f"its agent was lost, {lost.detail}", now)
         out: list[Effect] = []
         is_in_round = self._rounds.stage is Stage.COMPLETE and lost.member in self._rounds.ranks
+        # A node whose link has closed has gone by itself, so it is not reported as evicted.
         if is_in_round and lost.cause is not Cause.LINK_CLOSED:
             event = JobEvent(
                 kind=EventKind.NODE_EVICTED,
@@ -476,6 +490,7 @@ class RendezvousMachine:
         if node is None or node.link is None:
             return []
         if not self._rounds.lacking():
+            # This group does not need the node, so it may also go to a group that nobody uses yet.
             self._vacancies.open_unused(node.spec.groups_to_choose_from, node.spec.min_nodes, now)
         needed_in = self._vacancies.take(group, node.spec.last_call_s, now)
         if needed_in is None:
@@ -525,6 +540,7 @@ class RendezvousMachine:
         if self._closed is not None:
             return []
         self._closed = closed
+        # A closed rendezvous lacks no nodes. With a count of 0, the time does not matter.
         self._vacancies.tell(self._config.group, 0, 0.0)
         return self._rounds.close(closed)
 

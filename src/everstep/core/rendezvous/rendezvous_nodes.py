@@ -1,4 +1,8 @@
-"""The live nodes of one rendezvous, their links, and the checks of a new node's settings."""
+"""The live nodes of one rendezvous, their links, and the checks of a new node's settings.
+
+A *link* is a node's connection to the lighthouse, known by its number. A node's *infrastructure
+rank* is the value of its SLURM_PROCID, or else of its GROUP_RANK.
+"""
 
 from collections.abc import Iterable
 
@@ -35,6 +39,7 @@ class RendezvousConfig(msgspec.Struct, frozen=True, kw_only=True):
     is_return: bool = False
     heartbeat_interval_s: float = 1.0
     heartbeat_timeout_s: float = 6.0
+    # A node whose link has closed has this long to connect again.
     link_grace_s: float = 0.02
     # The timeout for the nodes of an earlier round to reconnect after the lighthouse has restarted.
     return_timeout_s: float = 5.0
@@ -99,6 +104,8 @@ class NodeRoster:
         if node.link is not None:
             self._by_link.pop(node.link, None)
         self.detector.forget(node_id)
+        # For a node without an infrastructure rank, 0 is only a placeholder. The entry is deleted
+        # only if it names this node.
         number = node.spec.infrastructure_rank or 0
         if self._by_infrastructure_rank.get(number) == node_id:
             del self._by_infrastructure_rank[number]
@@ -183,6 +190,7 @@ def _names_or_sizes_flaw(spec: NodeSpec) -> str:
 
 
 def _last_round_flaw(last: RoundInfo | None) -> str:
+    """Return what is invalid in a node's report of the last round that it was in, or ""."""
     if last is None:
         return ""
     if not 0 < last.round.n <= ROUNDS_MAX or not 0 <= last.rank < last.size <= NODES_MAX:

@@ -11,7 +11,11 @@ A round is one agreement of nodes on their ranks and on their store. It goes thr
 At most one round is HOSTING or COMPLETE. Nodes that arrive later wait for the next one.
 
 After a restart of the lighthouse, the nodes report which round they are in. That round is then
-*restored*: it is COMPLETE at once, and gains its nodes one by one as they come back.
+*restored*: it is COMPLETE at once, and gains its nodes one by one as they come back. A round's
+`life` tells in which run of the lighthouse it was formed.
+
+This module does no I/O. Its methods return *effects*, such as messages to send, which the caller
+carries out. A node's *link* is the number of its connection, or None while it has none.
 """
 
 import enum
@@ -61,6 +65,8 @@ class Rounds:
     def __init__(self, config: RendezvousConfig, roster: NodeRoster) -> None:
         self._config = config
         self._roster = roster
+        # In the barrier, `here` has the nodes that wait for a round. `previous` has the last
+        # round's living nodes with their ranks, and `absent` those of them that are not back yet.
         self._barrier = Barrier()
         self.stage = Stage.FORMING
         # The rendezvous is closed, so there is no next round.
@@ -174,6 +180,7 @@ class Rounds:
             # The answer belongs to a round that was abandoned.
             return []
         if not 0 < len(address) <= ADDRESS_CHARS_MAX or not address.isprintable():
+            # The address came over the node's link, so `or 0` is only for the type checker.
             return [Close(node.link or 0, f"an address of {len(address)} characters for its store")]
         self.stage = Stage.COMPLETE
         self._store_address = address
@@ -185,6 +192,7 @@ class Rounds:
         for chosen in in_rank_order:
             chosen.health = NodeHealth.HEALTHY
             self._barrier.here.pop(chosen.spec.node_id)
+        # Stop waiting for absent nodes, and drop the barrier's deadlines.
         self._barrier.rest()
         self._told_waiting = 0
         out = [self._event(EventKind.RENDEZVOUS_COMPLETED, f"store at {address}")]
@@ -218,6 +226,7 @@ class Rounds:
     def _waiting(self) -> int:
         """Return how many of the waiting nodes the next round has room for. The rest are spares."""
         if self.stage is not Stage.COMPLETE:
+            # Report no change, so that `tell_waiting` sends nothing until a round is complete.
             return self._told_waiting
         room = max(0, self._spec.max_nodes - self.size)
         return min(len(self._barrier.here), room)
@@ -283,7 +292,8 @@ class Rounds:
         reason = f"node {node_id} is gone: {why}"
         if self.stage is not Stage.COMPLETE:
             self._end()
-            # The remaining nodes have already waited for latecomers, so skip `last_call_s`.
+            # The remaining nodes have already waited for latecomers (the *last call*), so do not
+            # make them wait again.
             self._barrier.last_call_at = now
             return [Log("round not completed", {"group": self._config.group, "why": reason})]
         if self.is_closed:
@@ -333,6 +343,7 @@ class Rounds:
             self._end()
         waiting = self._barrier.here
         others = [node_id for node_id in self._roster.nodes if node_id not in waiting]
+        # If the round had no room for them, the waiting nodes are told that they were spares.
         for_waiting = msgspec.structs.replace(closed, was_spare=is_full)
         out.append(SendToNodes(closed, self._roster.links(others)))
         out.append(SendToNodes(for_waiting, self._roster.links(waiting)))
@@ -404,12 +415,14 @@ class Rounds:
         if self.stage is not Stage.FORMING or last.round.life == self._config.life:
             return
         if last.round.n > self._former_number:
+            # This node knows a newer round, so forget the ranks that were noted for an older one.
             self._barrier.reopen({})
             self._former_number = last.round.n
             self._former_size = last.size
         if last.round.n == self._former_number:
             self._barrier.previous[node.spec.node_id] = last.rank
             if node.spec.node_id not in self._barrier.here:
+                # `absent` is a dict that serves as a set, so this adds the node to it.
                 self._barrier.absent[node.spec.node_id] = None
 
     @property

@@ -23,12 +23,13 @@ from everstep.core.rendezvous.rendezvous_nodes import NodeRoster
 
 
 class Seats:
-    """The seats of one job. Nodes are known by their ids here, and the roster has their links."""
+    """The seats of one job. Nodes are known by their ids here; `roster` has their connections."""
 
     def __init__(self, roster: NodeRoster) -> None:
         self._roster = roster
         # The barrier has the nodes that wait for a seat, in the order in which they came.
         self._barrier = Barrier()
+        # For each node that has a seat or waits for one: the number that it prefers, if any.
         self._preferred: dict[str, int | None] = {}
         self._number_of: dict[str, int] = {}
         self._taken: set[int] = set()
@@ -49,6 +50,8 @@ class Seats:
             return [SendToNodes(self._end, self._roster.links([node_id]))]
         if node_id in self._number_of:
             return [self._seat(node_id, self._number_of[node_id])]
+        # `wish.seat` is the seat that the node believes it holds. It also tells a restarted
+        # lighthouse that the job has begun, and with how many groups.
         if wish.seat is not None:
             self._groups = self._groups or wish.seat.groups
             if self._is_free(wish.seat.number, spec):
@@ -78,9 +81,11 @@ class Seats:
 
     def give(self, now: float) -> list[Effect]:
         """Give free seats to the nodes that wait, once the job has enough nodes to begin."""
+        # `here` holds the waiting nodes, and `rest` cancels the barrier's deadlines.
         if not self._barrier.here:
             self._barrier.rest()
             return []
+        # The node that has waited longest provides `min_nodes`, `max_nodes` and the timeouts.
         spec = self._roster.nodes[next(iter(self._barrier.here))].spec
         if not self._groups:
             verdict = self._barrier.verdict(spec, now)

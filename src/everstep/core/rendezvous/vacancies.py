@@ -11,7 +11,10 @@ class _Vacancy(NamedTuple):
 
 
 class Vacancies:
-    """How many nodes each group of a job lacks. All the job's rendezvous share one such object."""
+    """How many nodes each group of a job lacks.
+
+    Each group has a rendezvous, at which its nodes meet. All of them share this one object.
+    """
 
     def __init__(self) -> None:
         self._of_group: dict[str, _Vacancy] = {}

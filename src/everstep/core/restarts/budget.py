@@ -94,7 +94,9 @@ class RestartBudget:
     ) -> float | Exhausted:
         """Ask for a restart of a failed group. Return the seconds to pause first, or a refusal.
 
-        The failed start ran for `ran_s`. `steps`, `reached` and `raised` are as in WorkerGone.
+        The failed start ran for `ran_s`, and committed `steps` steps. `reached` is the number of
+        its last step, or 0 if that is unknown. `raised` is the exception that ended it, or "" if
+        the cause was a signal, the network or a peer.
         """
         policy = self._policy
         given_up = self._check_progress(group, reached, raised)
@@ -201,6 +203,7 @@ class AutomaticBudget(RestartBudget):
             how = f"without passing step {step}" if step else "before the first step"
             return Exhausted(f"{failures.in_vain} starts in a row ended {how}", was_given=True)
         if has_run_long or steps >= STEPS_OF_PROGRESS:
+            # This failure is the first of a new series, so the restart has no pause.
             failures.short = 1
         else:
             failures.short += 1

@@ -118,6 +118,7 @@ class Calls:
     def receive(self, rank: int, message: FromRank, now: float) -> list[Send]:
         match message:
             case Ready():
+                # A lost rank that returns ends the current call, so that the next one includes it.
                 was_lost = rank not in self._stages
                 out = self._end_call(rank, "it is back", now) if was_lost else []
                 self._stages[rank] = _Stage.READY
@@ -177,6 +178,7 @@ class Calls:
 
     def _begin_if_all_ready(self, now: float) -> list[Send]:
         ready = self._ranks_in(_Stage.READY)
+        # `_stages` has every rank that is not lost, including those that have not yet connected.
         if not ready or len(ready) < len(self._stages):
             return []
         self._end_until = None

@@ -12,8 +12,9 @@ to stop restarting it. Each replica group of the node is in one of these stages:
     ENDED      The group has ended on this node, with an exit code. Only an operator revives it.
 
 `RestartPolicyName` says which workers start again after a failure, and budget.py says how often.
-Only failures use up the budget. A restart is free if other nodes have dissolved the rendezvous
-round, if new nodes have come, or if this node was evicted.
+Only failures use up the budget. A restart is free if other nodes have ended the rendezvous round,
+if new nodes have come, or if this node was evicted. To *drain* a node is to ask it to end, for
+example by a signal.
 
 Two kinds of failure are never followed by a restart:
 
@@ -215,6 +216,7 @@ class RestartMachine:
         elif isinstance(event, JobGoesOn):
             self._budget.job_goes_on()
         elif isinstance(event, JobFinished):
+            # This applies only under `--max-restarts auto`.
             self._ends_paused_groups = self._config.budget.is_automatic
         elif event.group in self._groups:
             # Events may still come for a group that this node has moved away from.
@@ -254,6 +256,7 @@ class RestartMachine:
         """Return the node's exit code. A failure of one group wins over the drain of another."""
         codes = [group.code or CODE_OK for group in self._groups.values()]
         failed = [code for code in codes if code not in (CODE_OK, CODE_DRAINED)]
+        # Without a failure, `max` picks CODE_DRAINED over CODE_OK.
         return failed[0] if failed else max(codes)
 
     # ---- events
@@ -334,6 +337,7 @@ class RestartMachine:
         group.reached = max(group.reached, gone.reached)
         group.has_departed |= gone.has_departed
         has_run_long = now - group.started_at >= self._config.budget.quick_s
+        # `steps` is None if the script has no es.Manager, and so counts no steps.
         has_trained = has_run_long if gone.steps is None else gone.steps > 0
         if has_trained and not group.first_trained_in:
             group.first_trained_in = group.start_number
@@ -373,6 +377,7 @@ class RestartMachine:
             ]
         # The budget gives up a group that keeps raising the same exception before its first step. A
         # script without an es.Manager never reports a step, so its exceptions must not be counted.
+        # The group's name is "" only in a job without replica groups.
         counts_steps = bool(group.name) or gone.steps is not None
         return self._ask_budget(group, why, now, gone.raised if counts_steps else "")
 
@@ -398,6 +403,7 @@ class RestartMachine:
         return []
 
     def _drain(self, why: str, now: float) -> list[RestartAction]:
+        """End all groups of this node. A second request kills the workers that still run."""
         how = _KILLED if self._is_draining else _ASKED_TO_LEAVE
         out: list[RestartAction] = [Report(f"{why}: {how}", {})]
         for group in self._groups.values():
@@ -441,9 +447,11 @@ class RestartMachine:
             return []
         was_stopping = group.stage is GroupStage.STOPPING
         if asked.is_by_themselves and (group.is_in_round or was_stopping):
+            # The workers will leave at a step boundary by themselves, so they get no signal.
             group.is_last_start = True
             return []
-        # A stop reaches a node with a seat on two links, and is logged once.
+        # A node that got its group's number from the lighthouse (launcher/automatic_groups.py)
+        # receives the order to stop on two connections. Log it only once.
         is_ending = was_stopping and group.outcome is not None
         out: list[RestartAction] = [] if is_ending else [Report(asked.why, {"group": group.name})]
         out += self._stop_for_good(group, group.outcome or _Outcome(CODE_OK, asked.why), now)
@@ -511,6 +519,7 @@ class RestartMachine:
         self, group: _Group, code: int, why: str, then: str, now: float, *, ends_job: bool = False
     ) -> list[RestartAction]:
         """Tell everybody of the failure, and end the groups that it affects, on all their nodes."""
+        # A nonzero code ends the whole job, unless another group has committed a step.
         ends_with = code if ends_job else 0
         out: list[RestartAction] = [
             TellFailure(group.name, why, then, ends_with, is_before_first_step=not group.steps)

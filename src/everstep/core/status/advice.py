@@ -22,7 +22,11 @@ def advice(*parts: str | Sequence[str]) -> Advice:
 
 
 def as_entries(pieces: Advice) -> dict[str, object]:
-    """Return the advice as entries for a group's row in the job's summary."""
+    """Return the advice as entries for a group's row in the job's summary.
+
+    "next" is the whole text, with a placeholder for the lighthouse's address.
+    "next_around_lighthouse" has the pieces, for code that inserts the real address between them.
+    """
     return {
         "next": option_words(lighthouse="HOST:PORT").join(pieces),
         "next_around_lighthouse": pieces if len(pieces) > 1 else None,
@@ -31,6 +35,8 @@ def as_entries(pieces: Advice) -> dict[str, object]:
 
 def restart_command(job_id: str, group: str) -> Advice:
     """Return the command that restarts `group`. In a job without replica groups, `group` is ""."""
+    # The options go between the two returned strings. That is at the end of the command, unless the
+    # group's name looks like an option, and so has to follow `--`.
     if group.startswith("-"):
         return f"{everstep_command('restart', job=job_id)} ", f" {shell_command('--', group)}"
     return f"{everstep_command('restart', *filter(None, [group]), job=job_id)} ", ""

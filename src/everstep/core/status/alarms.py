@@ -68,7 +68,8 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     goodput_min: float = GOODPUT_MIN
     # The asker would die together with the lighthouse, so it could not report LIGHTHOUSE_GONE.
     is_beside_lighthouse: bool = False
-    # Under failover, the asker elects the lighthouse. It reports an outage whatever its turn is.
+    # The asker is one of the agents that elect the lighthouse under failover. It reports an outage
+    # without waiting for its turn (see `Answer.turn`).
     is_voter: bool = False
     # The asker ends now, and will not ask again.
     is_last: bool = False
@@ -105,9 +106,11 @@ class _Receiver:
     """The alarms that were handed out for one receiver, and the agents that poll for it."""
 
     def __init__(self) -> None:
+        # When an alarm of each cause was last handed out.
         self.told_at: dict[AlarmCause, float] = {}
         # The one-time events that were reported: the cause, the group's name or "", and the time.
         self.told: dict[tuple[AlarmCause, str, float], None] = Newest(ASKERS_MAX)
+        # Newest is a dict that drops its oldest key when it is full.
         self.askers: dict[str, _LastAsk] = Newest(ASKERS_MAX)
 
 
@@ -172,6 +175,7 @@ class Alarms:
             if samples or summary["steps_per_s"]:
                 share = summary["training"] / summary["wanted"] if summary["wanted"] else 1.0
                 samples.append(_Sample(at, training_s, self._steps, share))
+        # Keep one sample that is at least an hour old, so that the samples span the whole hour.
         while len(samples) > 1 and samples[1].at <= at - HOUR_S:
             samples.popleft()
 
@@ -251,6 +255,7 @@ def _turn(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
     Voters come last, so that somebody has turn 0 even if no voter survives.
     """
     askers = receiver.askers
+    # Forget the askers that have missed five polls.
     for asker in [it for it, last in askers.items() if at > last.at + 5 * again_s]:
         del askers[asker]
     if not ask.is_beside_lighthouse:

@@ -1,7 +1,8 @@
 """Adds up how each group has spent its time, over all its processes that this lighthouse has seen.
 
 A process reports its own time in its heartbeats (ledger.py). The rest of the group's wall time
-passed without a process, and counts as absent.
+passed without a process, and counts as absent. An *Account* is one use of time, such as training,
+and a *Spent* holds a process's milliseconds for each Account.
 """
 
 import dataclasses
@@ -34,6 +35,7 @@ class Books:
     """Adds up the time of each group's processes, for the `ledger` in a job's status."""
 
     def __init__(self) -> None:
+        # Newest is a dict that drops its oldest key when it is full.
         self._groups: dict[str, _Group] = Newest(GROUPS_MAX)
 
     def heard(self, replica_id: str, nonce: str, spent: Spent, now: float) -> None:

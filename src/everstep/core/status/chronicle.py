@@ -3,6 +3,8 @@
 The web page and the commands `status`, `top` and `why` show this. The events do not tell
 everything: after a restart of the lighthouse, no event lists the existing members. So call
 `Chronicle.agree` with the lighthouse's current state before showing a chronicle.
+
+In a job without replica groups, all workers count as one group whose name is "".
 """
 
 import collections
@@ -182,6 +184,7 @@ class Chronicle:
                 self._rendezvous_closed(event)
             case EventKind.JOB_ENDED:
                 for record in self.groups.values():
+                    # A group that has left with the reason DONE had reached the end of its script.
                     if record.state not in _GONE or record.why == DONE:
                         record.enter(GroupState.FINISHED, at)
             case kind if kind in _STATE_AFTER and event.replica_id:
@@ -207,6 +210,7 @@ class Chronicle:
         return record
 
     def _quorum_changed(self, event: JobEvent) -> None:
+        # An event names a member as "GROUP#INCARNATION".
         for member in event.joined:
             self._note_training(member.rpartition("#")[0], event.at)
         if len(event.joined) == NAMES_MAX:
@@ -269,6 +273,7 @@ class Chronicle:
         record.failed_at = incident.at
         record.then = event.action
         record.log = event.log
+        # In this kind of event, `stacks` holds the worker's traceback or the end of its stderr.
         record.last_words = event.stacks
         record.host = event.node or record.host
         record.restarts = event.restarts
@@ -283,5 +288,6 @@ class Chronicle:
         record = self.groups.get(event.group)
         ended_by_it = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)
         if record is not None and record.state in ended_by_it:
+            # The event has an exit code only if the group was given up.
             state = GroupState.FINISHED if event.exit_code is None else GroupState.FAILED
             record.enter(state, event.at, event.evidence)

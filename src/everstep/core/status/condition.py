@@ -16,6 +16,7 @@ DEGRADED_SHARE = 0.67
 NAMED_SHARE = 0.9
 # A `last_step` this high is ignored. It is a placeholder in a script that stops by epochs or time.
 LAST_STEP_MAX = 10**9
+# The states of a job that makes steps. A job is "running" if its script has no Manager.
 STEPPING = ("training", "running")
 
 # Plain JSON values: an unfinished summary, one of the `jobs` in /api/v1/status, or a part of one.
@@ -73,6 +74,7 @@ def _ending(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str, s
     stall = f"; before that, {agents['last_stall']}" if agents.get("last_stall") else ""
     if agents.get("is_stopped"):
         return {"outcome": "stopped", "why": f"an operator has stopped it{stall}"}
+    # This names the group that ended last. The name is "" in a job without replica groups.
     name = agents.get("ended_last")
     if name is None:
         # No agent has reported an end, so only the members' reports can show one.
@@ -86,5 +88,6 @@ def _ending(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str, s
             return {"outcome": "stopped", "why": "its last group has left"}
         return {"outcome": "finished", "why": ""}
     who = f"group {name}: " if name else ""
+    # `ended` means that every group in the quorum has left on purpose.
     before = "the other groups had left in order; " if job["ended"] else ""
     return {"outcome": "failed", "why": f"{before}{who}{last['why']}"}

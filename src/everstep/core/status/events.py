@@ -95,7 +95,7 @@ class EventKind(str, enum.Enum):
     # A recovery has ended, and `outcome` is done, failed or cut-short. The event has its totals.
     RECOVERY_ENDED = "recovery-ended"
 
-    # `rank` of `node` is past its soft deadline.
+    # `rank` of `node` is past its soft deadline, a fraction of the time after which it is hung.
     RANK_SUSPECTED = "rank-suspected"
     # A suspected rank has moved on.
     RANK_CLEARED = "rank-cleared"
@@ -192,7 +192,7 @@ def of_member(
     cause: Cause | None = None,
     evidence: str = "",
 ) -> Publish:
-    """Return the effect that publishes an event about one member."""
+    """Return a request to append an event about one member to the job's log."""
     event = JobEvent(
         kind=kind,
         replica_id=member.replica_id,
@@ -214,7 +214,7 @@ def of_quorum(
     action: str = "",
     evidence: str = "",
 ) -> Publish:
-    """Return the effect that publishes an event about `quorum` and how it differs from `before`."""
+    """Return a request to append an event about `quorum` and how it differs from `before`."""
     joined = (m for m in quorum.member_ids if before is None or not before.is_member(m))
     old_members = before.member_ids if before is not None else ()
     left = (m for m in old_members if not quorum.is_member(m))

@@ -30,7 +30,10 @@ def headline(summary: Summary) -> str:
 
 
 def _failed_save(summary: Summary) -> str:
-    """Say why saves fail. Once the job is over no heartbeat tells how its last save went."""
+    """Say why the latest checkpoint was not written, or return "".
+
+    A finished job gets "", since no heartbeat reports whether its final save succeeded.
+    """
     if not summary.get("save_failure") or summary["state"] == "finished":
         return ""
     return f"the latest checkpoint was not written: {summary['save_failure']}"
@@ -38,6 +41,7 @@ def _failed_save(summary: Summary) -> str:
 
 def _progress(summary: Summary) -> list[str]:
     words = [summary.get("headline") or summary["state"].upper()]
+    # If groups are missing, the headline has their count already, as in "DEGRADED: 3 of 4 groups".
     names_groups = summary.get("is_degraded") and summary["training"] < summary["wanted"]
     if summary["wanted"] and not names_groups and not summary.get("ending"):
         words.append(f"{summary['training']} of {summary['wanted']} groups")
@@ -62,7 +66,8 @@ def _figures(summary: Summary) -> list[str]:
         found.append(f"checkpoint {span(summary['saved_s_ago'])} ago")
     if summary["goodput"] is not None:
         found.append(_goodput(summary))
-    # A failure shows in its group's row. A restart by order has no other place in the status.
+    # Show the newest incident only if it is an operator's `everstep restart`, which appears nowhere
+    # else in the status. A failure appears in its group's row.
     newest: Summary = next(iter(summary["incidents"]), {})
     if newest.get("is_ordered") and not summary.get("ending"):
         found.append(f"{newest['text']} {span(summary['at'] - newest['at'])} ago")
@@ -98,6 +103,7 @@ def of_group(summary: Summary, group: Summary, from_here: str) -> str:
     if group["why"] or log:
         lines.append(f"why:  {group['why']}{log}")
     if group["next"]:
+        # The text is split wherever a command in it needs the options in `from_here`.
         pieces = group.get("next_around_lighthouse") or [group["next"]]
         lines.append(f"next: {from_here.join(pieces)}")
     if group["is_well"] and group["failure"]:

@@ -45,7 +45,8 @@ class _Group:
     launched: Launched
     # The keys are the open links of the group's agents.
     links: dict[int, None] = dataclasses.field(default_factory=dict)
-    # How the group has ended, and the ids of the nodes that have reported its end.
+    # How the group has ended, and the ids of the nodes that have reported its end. `Newest` is a
+    # dict that drops its oldest key when it is full.
     ended: NodeNews | None = None
     ended_on: dict[str, None] = dataclasses.field(default_factory=lambda: Newest(NODES_KEPT_MAX))
 
@@ -59,15 +60,15 @@ class NodeBook:
         # What the first agent of the job's current run has launched.
         self._first: Launched | None = None
         self._newest_start = 0.0
-        # The group that the last departing agent reported as ended, or None if that agent was lost.
+        # The group of the link that closed last, or None if that link did not report an end.
         self._ended_last: str | None = None
         # The operator has stopped the current run.
         self.is_stopped = False
         # A text about the stall that a group was in when it ended or was stopped, or "".
         self.last_stall = ""
 
-        # The pace is measured on one group. Each restart counts its steps from 0, so the steps of
-        # earlier starts are added.
+        # The pace (the job's speed) is measured on one group. Each restart counts its steps from 0,
+        # so the steps of earlier starts are added.
         self._pace = Pace()
         self._paced_group: str | None = None
         self._round = ""
@@ -75,7 +76,10 @@ class NodeBook:
         self._earlier_steps = 0
 
     def came(self, link: int, group: str, spec: NodeSpec) -> None:
-        """Note a node's Hello. Agents without `launched` (0.2.0, torchrun) are ignored."""
+        """Note an agent that has connected.
+
+        Agents that do not say what they have launched (Everstep 0.2.0, torchrun) are ignored.
+        """
         if spec.launched is None:
             return
         launched = msgspec.structs.replace(
@@ -153,6 +157,7 @@ class NodeBook:
             self._earlier_steps += self._steps
             self._steps = 0
         self._steps = max(self._steps, news.steps)
+        # Pace takes heartbeats, which a script without a Manager does not send. So one is made up.
         self._pace.heard(Heartbeat(step=self._earlier_steps + self._steps), now)
 
     def gone(self, link: int) -> None:
@@ -187,7 +192,8 @@ class NodeBook:
     def link_of_hung(self, link: int, now: float) -> tuple[str, int] | None:
         """If this link's group hangs, return its name and the link of the node that is to blame.
 
-        The group hangs if every node with a recent report of steps reports an overdue stall.
+        The group hangs if every node with a recent report of steps reports an overdue stall, which
+        is one that has lasted long enough for `--restart-on-hang` to act.
         """
         node = self._nodes.get(link)
         if node is None:
@@ -242,6 +248,7 @@ class NodeBook:
         """Return the stall of a group, as reported by the node that is most to blame."""
         link = _most_to_blame(stalls)
         stall = stalls[link]
+        # `excluded_as` is the name of the node's machine, or else the node's id.
         on_node = f"on {self._nodes[link].spec.excluded_as}, " if has_several else ""
         others = [other.stacks for other in stalls.values() if other is not stall]
         return {
@@ -264,6 +271,8 @@ def _most_to_blame(stalls: dict[int, Stall]) -> int:
 
     def innocence(link: int) -> tuple[bool, bool, int]:
         stall = stalls[link]
+        # `line` is "" if the ranks only wait for others. `is_busy` means that a rank still moves
+        # through its code, or reads or writes.
         return not stall.line, not stall.is_busy, ranks_at[stall.line]
 
     return min(stalls, key=innocence)

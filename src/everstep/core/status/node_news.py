@@ -17,7 +17,8 @@ class Launched(msgspec.Struct, frozen=True, kw_only=True):
 
     # This is the script with its arguments, as a shell reads them.
     script: str
-    # The command that starts the group again, split where options like `--lighthouse` are inserted.
+    # The shell command that starts the group again. If it has two parts, options such as
+    # `--lighthouse` can be inserted between them.
     command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=2)]
     # The agent began at this Unix time.
     started_at: Seconds = 0.0

@@ -45,11 +45,13 @@ class RecoveryBook:
         if before is None or report.quorum_id > before.quorum_id:
             out += self.gone(member, "it began another one")
             out.append(_recovery_event(EventKind.RECOVERY_STARTED, member, report))
+            # This is a new recovery, so its counters are compared with zero.
             before = RecoveryReport(quorum_id=report.quorum_id, step=report.step)
         elif report.quorum_id < before.quorum_id or before.outcome is not RecoveryOutcome.FETCHING:
             return []
         self._reports[member] = report
         for name, kind in COUNTS:
+            # The bit length grows when a count reaches 1, 2, 4, 8 and so on.
             has_doubled = getattr(report, name).bit_length() > getattr(before, name).bit_length()
             if has_doubled:
                 out.append(_recovery_event(kind, member, report))
@@ -148,6 +150,7 @@ def _row(peer: Peer, standing: str, now: float) -> dict[str, object]:
         "connected": peer.link is not None,
         "heard_s_ago": round(max(0.0, now - peer.heard_at), 3),
         "step": beat.step,
+        # This counts only the steps that this process has committed.
         "steps": beat.steps,
         "holds_state": peer.holds_state,
         "phase": Phase(beat.phase).name.lower(),
@@ -155,6 +158,7 @@ def _row(peer: Peer, standing: str, now: float) -> dict[str, object]:
         "activity_s": round(beat.activity_s, 3),
         "section": beat.section,
         "place": beat.place[:DETAIL_CHARS_MAX],
+        # The script's loop will end after this step. It is 0 if that is not known.
         "last_step": beat.last_step,
         "releases": list(peer.hello.releases),
         "kept_out_for": peer.kept_out_for or beat.stays_out_for,

@@ -38,6 +38,7 @@ def of_group(
             **as_entries(advice("if that is no long validation or upload, ", remedy)),
             "stacks": stall["stacks"],
         }
+    # The rest is about a group that runs its script, but does not train with the others yet.
     is_outside = record.state in (GroupState.WAITING, GroupState.STARTING, GroupState.RECOVERING)
     if member is None or not is_outside or member["activity"] != "computing":
         return {}
@@ -75,6 +76,7 @@ def of_plain_job(job: Job) -> tuple[str, str]:
         return "running", _sentence(stalls[0])
     if agents.get("groups") and not agents["connected"]:
         return "not training", "no `everstep run` of this job is connected any more"
+    # The rendezvous are listed by group. In a job without groups, all nodes meet in the one for "".
     world = job["rendezvous"].get("")
     if agents.get("groups") and world and world["stage"] == "forming" and not world["closed"]:
         return "waiting", f"the workers start again when enough nodes are here; {world['here']} are"
@@ -87,6 +89,7 @@ def is_busy(state: str, job: Job) -> bool:
         return True
     if state == "waiting":
         has_begun = job["pace"]["step_s_ago"] is not None or bool(job.get("agents", {}).get("pace"))
+        # "missed" lists the absent groups that the job waits for.
         return not has_begun and not job["missed"]
     if state == "not training":
         # Nobody has come yet.
@@ -98,6 +101,11 @@ def is_busy(state: str, job: Job) -> bool:
 
 
 def _may_take_long(member: Job) -> bool:
+    """Return whether the member does something that may take longer than a usual step.
+
+    That is one of its first steps, a section that the script has named, or an activity other than
+    computing and waiting, such as evaluating.
+    """
     if member["activity"] == "waiting":
         return False
     is_warming_up = member.get("steps", STEPS_ENOUGH) < STEPS_ENOUGH

@@ -2,6 +2,13 @@
 
 Does it train, how fast, who is missing, why, and what happens next? The web page and the commands
 `everstep status`, `top` and `why` show this summary and nothing else, so they never disagree.
+
+The *chronicle* has a record for each group, built from the events. The raw status is `job`, and
+three of its entries need explaining:
+
+    missed    the absent groups that the job waits for, because they may hold its state
+    waits     a text that says what the job is waiting for, or ""
+    choice    a text that asks the operator which of several rival states to keep, or ""
 """
 
 from collections.abc import Mapping
@@ -42,6 +49,7 @@ def summary(
     """
     present = {row["replica_id"]: row for row in job["members"] if row["connected"]}
     missed = {row["group"]: row for row in job["missed"]}
+    # The events do not tell everything, so correct the chronicle's states from the raw status.
     chronicle.agree(_known_states(job, present, chronicle), at)
     # The groups in trouble come first, so that the cut at `rows_max` keeps them.
     records = sorted(_groups_of(chronicle), key=lambda r: (r.state in WELL, natural_key(r.name)))
@@ -160,6 +168,7 @@ def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, Gro
 def _state_by_agents(told: Job, by_events: GroupState) -> GroupState | None:
     """Return a group's state by its agents' reports, or None to keep the state `by_events`."""
     if told["exit_code"] is None:
+        # If agents see steps but the events show none, the script is *plain*: it has no Manager.
         is_plain = told["step"] is not None and by_events is GroupState.STARTING
         return GroupState.RUNNING if is_plain else None
     if by_events in (GroupState.FINISHED, GroupState.LEFT, GroupState.FAILED):
@@ -303,6 +312,7 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     told = _told_by_agents(job, record.name)
     if record.state is not GroupState.FAILED:
         return None
+    # `record.then` says what the agent does about the failure. It is "" until the agent reports it.
     if not record.then:
         if not told or _has_agent(record, job):
             return None
@@ -350,7 +360,8 @@ def _next(record: GroupRecord, member: Job | None, job: Job) -> str:
 def progress(recovery: Mapping[str, Any]) -> str:
     """Describe a member's recovery in one phrase, whether or not it has ended.
 
-    An example is `512 of 1074 MB, 431 MB/s, from 0#1, 1#2`.
+    An example is `512 of 1074 MB, 431 MB/s, from 0#1, 1#2`. It ends with the members that send the
+    state, each as its group's name and incarnation.
     """
     done_mb = recovery["done_bytes"] / 1e6
     total_mb = recovery["total_bytes"] / 1e6

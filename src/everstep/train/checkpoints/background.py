@@ -82,6 +82,7 @@ class BackgroundSave:
     # ---- these run on the save's background threads
 
     def _run(self) -> None:
+        """Write this rank's data. Rank 0 also waits for the others and completes the checkpoint."""
         try:
             if self._rank == 0:
                 self._lead()
@@ -89,6 +90,7 @@ class BackgroundSave:
                 self._saving.follow()
                 self._wait_for_previous()
         except GivenUp:
+            # The save was cancelled, or it has timed out and `_on_stuck` reports that.
             pass
         except Exception as error:
             # No exception may escape this thread. The failure is logged, and training goes on.
@@ -99,6 +101,7 @@ class BackgroundSave:
 
     def _lead(self) -> None:
         self._saving.lead(self._wait_for_previous)
+        # Free the copied tensors now, before `tidy_up` deletes old checkpoints.
         self._copy.release()
         self._is_complete = True
         self._on_complete(self._started_at)

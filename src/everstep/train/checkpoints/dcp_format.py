@@ -56,6 +56,11 @@ def leaves(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, object]
 
 
 def _is_taken_apart(items: Sequence[object]) -> bool:
+    """Return whether `leaves` descends into this list or tuple.
+
+    It does if there is a tensor at any depth. It also descends into a list that holds a mapping, or
+    an item that is itself taken apart. The leaves of such an item have a non-empty path.
+    """
     has_mapping = isinstance(items, list) and any(isinstance(it, Mapping) for it in items)
     found = (leaf for item in items for leaf in leaves(item))
     return has_mapping or any(
@@ -109,7 +114,7 @@ class PartWriter:
         return Part(offset, self._size - offset, self._digest.hexdigest())
 
     def finish(self) -> None:
-        """Write the small pieces that have been held back."""
+        """Write the small pieces that have been held back. More data may be added afterwards."""
         pieces, self._small_pieces = self._small_pieces, bytearray()
         self._write_blocks(memoryview(pieces))
 
@@ -150,7 +155,10 @@ class PartWriter:
 
 
 def metadata_of(receipts: Sequence[Receipt], paths: Mapping[str, KeyPath], writer: str) -> bytes:
-    """Make the contents of `.metadata`. Raises ConfigError if the ranks' shards do not add up."""
+    """Make the contents of `.metadata`. Raises ConfigError if the ranks' shards do not add up.
+
+    Each receipt lists the parts that one rank has written to its data file.
+    """
     values: dict[str, Any] = {}
     places: dict[MetadataIndex, object] = {}
     digests: dict[MetadataIndex, str] = {}
@@ -219,7 +227,7 @@ def is_of_earlier_release(metadata: bytes) -> bool:
 
 
 def parse_part(data: bytes) -> Any:
-    """Return the tensor or the tree that a part holds. Both load with `weights_only=True`."""
+    """Return the tensor or other value that a part holds. It loads with `weights_only=True`."""
     return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
 
 

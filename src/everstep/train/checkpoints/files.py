@@ -167,6 +167,7 @@ def receipt_name(writer: str, rank: int) -> str:
 
 
 def replaced_metadata_name(writer: str) -> str:
+    """Name the backup that a writer makes of an existing `.metadata` before it replaces it."""
     return f"everstep-{writer}.replaced-metadata"
 
 

@@ -19,6 +19,7 @@ from collections.abc import Iterable
 
 from everstep.train.checkpoints.storage import Storage
 
+# A new owner keeps this many of the earlier claims, and deletes the older ones.
 CLAIMS_KEPT = 8
 
 _CLAIM = re.compile(r"\.owner-([0-9]+)-([0-9a-f]+)-([0-9]{1,11})")
@@ -127,4 +128,5 @@ class Ownership:
 
 
 def date(seconds: float) -> str:
+    # The time is clamped, since `gmtime` raises an error for values that are far out of range.
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(max(seconds, 0), 1e11)))

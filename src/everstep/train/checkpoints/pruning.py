@@ -4,7 +4,9 @@ A complete checkpoint is deleted only if this job wrote it, in this start or an 
 checkpoint stays if it is damaged, of a newer version, or of unknown origin. So does any file that a
 user has added. Any error of the storage ends the pruning at once.
 
-`home` is the subfolder that the job saves into, or "" for the folder itself (ownership.py).
+`home` is the subfolder that the job saves into, or "" for the folder itself (ownership.py). `job`
+is the job's name. Two JSON files in a checkpoint hold that name (files.py): the *Intent* announces
+a save and exists only while it lasts, and the *Proof* has the checksums of the saved files.
 """
 
 import enum
@@ -91,6 +93,7 @@ class Pruner:
             if kind is _Kind.OWN_UNFINISHED and any(map(files.is_of_a_checkpoint, checkpoint.sizes))
         ]
         own = [checkpoint for checkpoint, kind in kinds if kind is _Kind.OWN]
+        # Both lists have the newest checkpoint first, so [-1] is the oldest.
         if unfinished:
             return self._delete(home, unfinished[-1], on_progress)
         # Delete the oldest checkpoint only after a newer one was read and found undamaged.
@@ -100,6 +103,7 @@ class Pruner:
         return self._delete(home, own[-1], on_progress)
 
     def _steps(self, home: str, up_to: int) -> list[int]:
+        """Return the steps up to `up_to` that have a checkpoint folder, the newest first."""
         return [step for step in files.steps_among(self._storage.list(home)) if step <= up_to]
 
     def _delete(self, home: str, checkpoint: Checkpoint, on_progress: Callable[[], None]) -> bool:
@@ -115,6 +119,7 @@ class Pruner:
         for name in names:
             on_progress()
             self._storage.delete(f"{checkpoint.folder}/{name}")
+        # `sizes` lists every file in the folder. If a user has added one, the folder stays.
         if len(names) == len(checkpoint.sizes):
             self._storage.delete_if_empty(checkpoint.folder)
         return True
@@ -135,6 +140,7 @@ def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
         # This job has completed what another one had begun, or the other way round.
         proof = _proof_of(checkpoint)
         return _Kind.OWN if proof is not None and proof.job == job else _Kind.UNTOUCHABLE
+    # Unlike `is_complete`, `was_completed` also holds for a checkpoint that has lost `.metadata`.
     return _Kind.UNTOUCHABLE if checkpoint.was_completed else _Kind.UNFINISHED
 
 

@@ -2,7 +2,7 @@
 
 A *Proof* is the file with a checkpoint's *digests* (checksums). An *Intent* is a file that exists
 only while the checkpoint is being written. A *part* is the bytes of one value in a data file.
-files.py defines all three.
+files.py defines all three. A *manifest* is the part that describes the structure of a rank's state.
 
 Three kinds of errors are kept strictly apart:
 
@@ -81,6 +81,7 @@ class Checkpoint:
         for name in files.intents_among(self.sizes):
             jobs.add(files.decode(self._read(name), Intent, f"{self.url}/{name}").job)
         if self.is_complete and not jobs:
+            # The result is not needed. The call raises ConfigError if another tool wrote the files.
             _retrying(lambda: self._manifest(0))
             jobs.add(files.EARLIER_RELEASE)
         return jobs
@@ -118,6 +119,7 @@ class Checkpoint:
 
     @functools.cached_property
     def _index(self) -> tuple[Metadata, Proof | None]:
+        """The parsed `.metadata`, whose `storage_data` says where each part is, and its Proof."""
         return _retrying(self._read_index)
 
     def _read_index(self) -> tuple[Metadata, Proof | None]:
@@ -143,6 +145,7 @@ class Checkpoint:
         places = self._index[0].storage_data
         index = MetadataIndex(tree.tree_name(rank))
         if index not in places:
+            # The checkpoint has no manifest for this rank, so use that of rank 0.
             index = MetadataIndex(tree.tree_name(0))
         if index not in places:
             raise ConfigError(
@@ -173,6 +176,7 @@ class Checkpoint:
         places = [self._index[0].storage_data[index] for index in request]
         name, start = places[0].relative_path, places[0].offset
         end = places[-1].offset + places[-1].length
+        # The listing may be out of date, so renew it before calling the file too short.
         if self.sizes.get(name, 0) < end:
             self.sizes = self._storage.list(self.folder)
         if name in self.sizes and self.sizes[name] < end:

@@ -25,7 +25,10 @@ class Resumed:
 
 
 def newest_step(storage: Storage, home: str = "") -> int | None:
-    """Return the step of the newest checkpoint that is complete, without reading it."""
+    """Return the step of the newest checkpoint that is complete, without reading it.
+
+    `home` is the subfolder to look in. "" stands for the storage's own folder.
+    """
     steps = files.steps_among(storage.list(home))
     return next((step for step in steps if Checkpoint.at(storage, home, step).is_complete), None)
 
@@ -35,20 +38,27 @@ def resume(
 ) -> Resumed | None:
     """Read this rank's state, or return None if there is no checkpoint. All ranks must call this.
 
+    `own` is the script's present state. A checkpoint that does not fit it raises ConfigError.
+
     If `expected` is given, a checkpoint of that step or a later one must exist, or RecoveryFailed
     is raised. Raises ConfigError if all checkpoints are damaged.
     """
     candidates = _candidates(storage, expected) if rank == 0 else iter(())
     damaged: list[str] = []
+    # Rank 0 proposes one step after another, and every rank takes rank 0's value, the `[0]`. An
+    # empty value means that no checkpoint is left.
     while proposed := exchange(f"step {len(damaged)}", str(next(candidates, "")).encode())[0]:
         step = int(proposed)
         checkpoint = Checkpoint.at(storage, "", step)
         state, damage = _load(checkpoint, rank, own)
+        # All ranks adopt the first error that any rank reports, so they all decide alike.
         damage = next(filter(None, exchange(f"damage {len(damaged)}", damage)), b"")
         if not damage:
             if rank == 0:
+                # An earlier job may have marked the checkpoint as damaged, before it was repaired.
                 checkpoint.forget_damage()
             return Resumed(step, checkpoint, state)
+        # Free this state's memory before the next checkpoint is loaded.
         del state
         damaged.append(f"{checkpoint.url} is damaged: {damage.decode()}")
         if rank == 0:
@@ -65,6 +75,7 @@ def resume(
 def _candidates(storage: Storage, expected: int | None) -> Iterator[int]:
     """Yield the steps of the checkpoints that were completed, the newest first."""
     listed = files.steps_among(storage.list())
+    # Unlike `is_complete`, this includes a checkpoint that has since lost its `.metadata` file.
     steps = (step for step in listed if Checkpoint.at(storage, "", step).was_completed)
     newest = next(steps, None)
     if expected is not None and (newest is None or newest < expected):
@@ -88,7 +99,10 @@ def _load(
 
 
 def say_what_is_further(storage: Storage, step: int) -> None:
-    """Warn of checkpoints after `step` in the subfolders of former owners (ownership.py)."""
+    """Warn of checkpoints after `step` in the subfolders of other jobs.
+
+    A running job saves into a subfolder once a newer job has taken its folder over (ownership.py).
+    """
     for subfolder in subfolders_among(storage.list()):
         further = newest_step(storage, subfolder)
         if further is not None and further > step:

@@ -64,6 +64,8 @@ class Saving:
         self._job = job
         self._step = step
         self._copy = copy
+        # A save that makes no progress for too long is given up. Each `note()` reports progress,
+        # and raises GivenUp if the save has been given up already.
         self._progress = progress
         # The subfolder that this job saves into, or "" for the folder itself (ownership.py).
         self._home = ""
@@ -77,8 +79,13 @@ class Saving:
     # ---- rank 0
 
     def lead(self, wait_for_previous: Callable[[], None]) -> None:
-        """Write the checkpoint. When this returns it is complete."""
+        """Write the checkpoint. When this returns it is complete.
+
+        `wait_for_previous` blocks while the previous save is still running.
+        """
         writer = self._writer
+        # The Intent carries checksums of rank 0's unsharded tensors, so that the other ranks can
+        # skip the tensors that are equal to rank 0's.
         digests = dict(self._digests()) if writer.ranks > 1 else {}
         self._home = writer.ownership.home()
         try:
@@ -103,6 +110,7 @@ class Saving:
             self._storage.delete(f"{self._folder}/{files.receipt_name(writer.name, rank)}")
         self._storage.delete(f"{self._folder}/{files.intent_name(writer.name)}")
         writer.pruner.prune(self._home, self._step, self._job, self._progress.note)
+        # Warn if another job has written a later checkpoint into this folder.
         writer.pruner.say_strangers(self._home, self._step)
 
     def _await_receipts(self) -> list[Receipt]:
@@ -144,6 +152,7 @@ class Saving:
         name = self._writer.name
         sizes = self._storage.list(self._folder)
         parts = {it.file: tuple(entry.part for entry in it.entries) for it in receipts}
+        # A data file must end where its last part ends.
         for file, (*_, last) in parts.items():
             if sizes.get(file) != last.offset + last.length:
                 raise NotWritten(f"{self.url}/{file} does not have the size that was written")
@@ -264,6 +273,7 @@ class Saving:
         return data
 
     def _make_room(self) -> bool:
+        """Delete an older checkpoint when the storage is full. Return whether one was deleted."""
         return self._writer.pruner.make_room(self._home, self._step, self._job, self._progress.note)
 
     def _poll(self, look: Callable[[], _Found | None]) -> _Found:
@@ -271,5 +281,6 @@ class Saving:
         while (found := look()) is None:
             self._progress.pause(pause_s)
             pause_s = min(1.5 * pause_s, _POLL_LAST_S)
+        # Reset the text for log messages to its default, "the storage".
         self._progress.waits_for = Progress.waits_for
         return found

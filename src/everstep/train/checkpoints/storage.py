@@ -108,6 +108,7 @@ class Storage:
         try:
             return self._ls(folder)
         except NotADirectoryError:
+            # A file in the place of a subfolder counts as a missing folder.
             if not folder or self._files.info(self._path(folder))["type"] == "directory":
                 raise
             return {}
@@ -152,6 +153,7 @@ class Storage:
             if not page.get("IsTruncated"):
                 break
             request["ContinuationToken"] = page["NextContinuationToken"]
+        # S3 may list an object that stands for the folder itself. Leave it out.
         sizes.pop(prefix, None)
         return {name.removeprefix(prefix).rstrip("/"): size for name, size in sizes.items()}
 
@@ -263,6 +265,7 @@ class Storage:
         call: Callable[[], _Result],
         make_room: Callable[[], bool] = _no_room,
     ) -> _Result:
+        # The pauses double up to half of `retry_s`, so they add up to almost `retry_s`.
         pauses_s = [self.retry_s / 2**number for number in range(TRIES - 1, 0, -1)]
         was_full = False
         while True:

@@ -63,7 +63,9 @@ class TimedWork:
         self._limit_s = limit_s
         self._on_late = on_late
         self._on_stuck = on_stuck
+        # This is set when the work ends or is cancelled. It stops the thread that keeps the time.
         self._has_ended = threading.Event()
+        # This is set when there is nothing to wait for: the work has ended, or was given up.
         self.is_over = threading.Event()
 
     def start(self) -> None:

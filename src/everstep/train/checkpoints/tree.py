@@ -71,6 +71,7 @@ class StateCopy:
         for path, value in dcp_format.leaves(state if rank == 0 else {}):
             name = ".".join(map(str, path))
             is_plain = not isinstance(value, torch.Tensor)
+            # Skip a name that is taken already: by an earlier value, by the tree, or by a tensor.
             if name in self.paths or name == tree_name(0) or (is_plain and name in tensors):
                 continue
             self.paths[name] = path
@@ -79,6 +80,7 @@ class StateCopy:
 
     def _hold(self, tensor: torch.Tensor) -> _Held:
         local = local_of(tensor)
+        # These are the strides of a copy, without a view's gaps. A meta tensor takes no memory.
         strides = tuple(torch.empty_like(local, device="meta").stride())
         values = None
         if _is_written_here(tensor):
@@ -98,9 +100,11 @@ class StateCopy:
                 yield path, digest.hexdigest()
 
     def leave_to_first_rank(self, path: str) -> None:
+        """Do not write this tensor, because rank 0 writes the same values."""
         self._held[path].values = None
 
     def keep_as_own(self, path: str) -> None:
+        """Write this tensor under a name of this rank's own, because rank 0 has other values."""
         self._names[path] = f"rank{self._rank}.{path}"
 
     def contents(self) -> Iterator[tuple[str, Shard | None, torch.Tensor | bytes]]:
@@ -163,6 +167,7 @@ def decode(data: bytes, url: str) -> Manifest:
             f"{url} has a tree of version {version}, which no release of Everstep has written. Go "
             "on with the version that saved it, or use another folder for checkpoints"
         )
+    # The decoder expects the version of the manifests that groups send each other, not a tree's.
     current = manifests.encode(fields | {"version": manifests.VERSION})
     return manifests.decode(current, manifests.Limits())
 
