@@ -157,6 +157,30 @@ def test_the_values_reach_the_pods_and_a_wrong_one_is_refused(cluster: Kubernete
         ({"image": ""}, "set `image`"),
         ({"group": 3}, "group"),
         ({"groups": 0}, "groups"),
+        ({"cordonNodes": 1, "serviceAccountName": "mine"}, "leave `serviceAccountName` empty"),
     ):
         with pytest.raises(AssertionError, match=complaint):
             helm(cluster, "template", **values)
+
+
+def test_the_pods_get_the_queue_the_network_and_the_data_of_a_platform(cluster: Kubernetes) -> None:
+    names = {"priorityClassName": "high", "runtimeClassName": "gpu", "serviceAccountName": "s3"}
+    volume = {"name": "data", "persistentVolumeClaim": {"claimName": "corpus"}}
+    mount = {"name": "data", "mountPath": "/data", "readOnly": True}
+    rendered = helm(
+        cluster,
+        "template",
+        podLabels={"example.com/queue": "night"},
+        podAnnotations={"example.com/networks": "fast"},
+        extraVolumes=[volume],
+        extraVolumeMounts=[mount],
+        **names,
+    )
+    cluster.kubectl("apply", "--dry-run=server", "--filename=-", stdin=rendered)
+    job = next(each for each in yaml.safe_load_all(rendered) if each["kind"] == "Job")
+    pod = job["spec"]["template"]
+    assert pod["metadata"]["labels"]["example.com/queue"] == "night"
+    assert pod["metadata"]["annotations"] == {"example.com/networks": "fast"}
+    assert pod["spec"].items() >= names.items()
+    assert volume in pod["spec"]["volumes"]
+    assert mount in pod["spec"]["containers"][0]["volumeMounts"]

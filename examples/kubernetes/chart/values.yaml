@@ -20,6 +20,16 @@ resources: {}
 nodeSelector: {}
 tolerations: []
 
+# These reach the groups' pods as they are: for a queue, a second network, a data set, a bucket.
+podLabels: {}
+podAnnotations: {}
+priorityClassName: ""
+runtimeClassName: ""
+# With `cordonNodes` the pods need the chart's own account, so this must then be empty.
+serviceAccountName: ""
+extraVolumes: []
+extraVolumeMounts: []
+
 # The job's working folder, with its checkpoints. All pods write to it, so it needs ReadWriteMany.
 # `helm uninstall` leaves it, and the next release of the same name resumes from it.
 volume:

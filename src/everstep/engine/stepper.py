@@ -65,7 +65,7 @@ SAY_WAITING_AFTER_S = 1.0
 
 @dataclasses.dataclass(frozen=True)
 class StepResult:
-    """The result of `step()`. It is true if the step committed, on every member or on none.
+    """The result of `step()`. It is true if the step committed. All members get the same verdict.
 
     `step` counts the committed steps. `participants` is the number of groups that contributed
     gradients. `why` says why the step did not commit. `loss` is what a closure has returned.
@@ -416,7 +416,8 @@ class Stepper:
         except StepInterrupted as error:
             with reporting(self._presence, quorum.id):
                 if isinstance(error, OperationsDiffer):
-                    # Several ranks of one group could learn of the mismatch at different times.
+                    # Only a group of one rank may give optional reductions up here. Several ranks
+                    # could learn of the mismatch at different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
                     self._blame(quorum, str(error))
@@ -429,9 +430,9 @@ class Stepper:
         In that case this raises StepInterrupted, to force a new process group. Some members may
         have begun their operation, and nothing else gets them out of it.
 
-        If a group runs along, the members give them up only if that helps it to join. So the group
-        must have differed before, since a warm-up can cause a single difference. And all scripts
-        must have made the same number of reductions of their own.
+        While a group runs along, two more conditions must hold, since otherwise stopping would not
+        help that group to join. This is not its first difference, which a warm-up may have caused.
+        And all scripts have made the same number of reductions of their own.
         """
         is_needed = int(not self._journal.awaits_optional)
         is_repeated = int(not self.along.is_partial or self.along.has_differed)

@@ -150,7 +150,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             # A code of None means that the script has asked for replica groups.
             if code is not None:
                 return code
-            why = "this script trains copies of one model, so its workers start as with " + why
+            why = f"this script trains copies of one model, so its workers start again with {why}"
         log.info("%s: %s", why, automatic_groups.described(settings))
         if automatic_groups.has_several_nodes(settings):
             say_which_node_is_needed(settings)

@@ -2,6 +2,9 @@
 {{- if .Values.gpusPerNode }}
 {{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" (int .Values.gpusPerNode))) }}
 {{- end }}
+{{- if and .Values.cordonNodes .Values.serviceAccountName }}
+{{- fail "`cordonNodes` needs the chart's own account: leave `serviceAccountName` empty" }}
+{{- end }}
 {{- range $group := until (int .Values.groups) }}
 {{- with $ }}
 ---
@@ -21,7 +24,16 @@ spec:
       labels:
         {{- include "everstep.labels" . | nindent 8 }}
         app.kubernetes.io/component: group
+        {{- with .Values.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      annotations: {{ toJson .Values.podAnnotations }}
     spec:
+      {{- range $name := list "priorityClassName" "runtimeClassName" "serviceAccountName" }}
+      {{- with get $.Values $name }}
+      {{ $name }}: {{ quote . }}
+      {{- end }}
+      {{- end }}
       {{- if .Values.cordonNodes }}
       # The pod of an excluded node must end, so that another node gets its successor.
       restartPolicy: Never
@@ -79,6 +91,9 @@ spec:
             - {name: job, mountPath: /job}
             - {name: tmp, mountPath: /tmp}
             - {name: shm, mountPath: /dev/shm}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - name: job
           persistentVolumeClaim:
@@ -87,5 +102,8 @@ spec:
           emptyDir: {}
         - name: shm
           emptyDir: {medium: Memory}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
 {{- end }}
 {{- end }}
