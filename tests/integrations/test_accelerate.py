@@ -119,7 +119,8 @@ def test_a_group_is_killed_and_returns_and_both_reach_the_loss_of_an_undisturbed
     assert one == other
     assert [line["count"] for line in one] == [37, 37]
     saves = [line["saved"] for own in told(tmp_path, "saved") for line in own if line["writes"]]
-    assert saves == [STEPS // 2, STEPS]
+    # Group 1 writes the first, since a group that has returned is not the main one.
+    assert sorted(saves) == [STEPS // 2, STEPS]
     assert len([*tmp_path.glob("checkpoints/checkpoint_*/everstep.json")]) == 2
     undisturbed = start(spawn, tmp_path / "calm", weights=0)
     assert undisturbed.wait(DEADLINE_S) == 0, undisturbed.output()
