@@ -198,7 +198,7 @@ def test_the_one_command_of_the_readme_trains_two_groups_through_a_kill(
         command.removeprefix("everstep run ").replace("examples/", f"{ROOT}/examples/").split()
     )
     agent = start_agent(spawn, tmp_path, *arguments, "--checkpoints", str(tmp_path / "checkpoints"))
-    agent.expect_line("epoch 0", START_S)
+    agent.expect_line("step 250 ", START_S)
     workers = [
         stat.pid
         for stat in proc.descendants(agent.pid)
