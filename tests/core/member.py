@@ -20,7 +20,7 @@ from everstep.core.messages import (
     Switch,
     ToMember,
     Welcome,
-    whole,
+    full_list,
 )
 from everstep.core.recovery import Claim
 from everstep.core.types import (
@@ -55,11 +55,11 @@ def grant(
     quorum: Quorum = LATER,
     round_: FailureRound = ROUND,
 ) -> Grant:
-    return Grant(round_, quorum.id, whole(quorum), step, attempt, action)
+    return Grant(round_, quorum.id, full_list(quorum), step, attempt, action)
 
 
 def proposal(quorum: Quorum) -> Proposal:
-    return Proposal(quorum.id, whole(quorum))
+    return Proposal(quorum.id, full_list(quorum))
 
 
 def sent(effects: list[Effect]) -> list[object]:
@@ -92,7 +92,7 @@ def joined(**settings: object) -> Driver:
 def settled(**settings: object) -> Driver:
     """A founding member at step 0, past the barrier."""
     replica = joined(**settings)
-    replica.tell(Switch(FIRST.id, whole(FIRST), genesis("h"), A))
+    replica.tell(Switch(FIRST.id, full_list(FIRST), genesis("h"), A))
     replica.tell(BarrierEnded(FIRST.id, (Claim(genesis("h"), 0), Claim(None, 0))))
     return replica
 

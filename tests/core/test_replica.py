@@ -50,7 +50,7 @@ from everstep.core.messages import (
     Switch,
     Tell,
     ToMember,
-    whole,
+    full_list,
 )
 from everstep.core.recovery import Claim
 from everstep.core.types import (
@@ -113,7 +113,7 @@ def test_t1_with_the_state_it_settles_when_the_barrier_ends() -> None:
 
 def test_t1_without_the_state_it_recovers_from_the_planned_source_first() -> None:
     replica = joined()
-    replica.tell(Switch(FIRST.id, whole(FIRST)))
+    replica.tell(Switch(FIRST.id, full_list(FIRST)))
     assert replica.next_move() == Build(FIRST, Claim(None, 0))
     replica.tell(BarrierEnded(FIRST.id, (Claim(None, 0), Claim(genesis("h"), 2))))
     assert replica.next_move() == Recover(FIRST, 1, genesis("h"), (1,))
@@ -289,7 +289,7 @@ def test_who_leaves_from_within_a_collective_lets_go_of_it(how: str) -> None:
         VoteEnded(FIRST.id, True, FIRST.id, FIRST.id),
         BarrierEnded(FIRST.id, (Claim(None, 0), Claim(None, 0))),
         grant(Action.COMMIT),
-        Switch(WITHOUT_A.id, whole(WITHOUT_A)),
+        Switch(WITHOUT_A.id, full_list(WITHOUT_A)),
         Refused(RefusalCode.EVICTED, "of somebody else", B, incarnation=7),
     ],
     ids=lambda event: type(event).__name__,
@@ -383,7 +383,7 @@ def test_what_a_try_was_given_is_known_when_it_has_gone_with_the_state() -> None
 
 def test_where_a_notice_aborts_nothing_it_is_answered_as_ever() -> None:
     replica = joined(aborts_on_notice=False)
-    replica.tell(Switch(FIRST.id, whole(FIRST), genesis("h"), A))
+    replica.tell(Switch(FIRST.id, full_list(FIRST), genesis("h"), A))
     replica.tell(BarrierEnded(FIRST.id, (Claim(genesis("h"), 0), Claim(None, 0))))
     effects = replica.tell(Notice(ROUND))
     assert isinstance(sent(effects)[-1], Ready)

@@ -27,7 +27,7 @@ from everstep.core.messages import (
     Refused,
     Sever,
     Switch,
-    whole,
+    full_list,
 )
 from everstep.core.recovery import Claim
 from everstep.core.types import (
@@ -84,7 +84,7 @@ def test_l1_a_notice_of_an_older_round_changes_nothing() -> None:
 
 def test_l1_without_the_state_it_leaves_the_group_and_says_so() -> None:
     replica = joined()
-    replica.tell(Switch(FIRST.id, whole(FIRST)))
+    replica.tell(Switch(FIRST.id, full_list(FIRST)))
     effects = replica.tell(Notice(ROUND))
     (ready,) = sent(effects)
     assert isinstance(ready, Ready)
@@ -158,7 +158,7 @@ def test_l2_a_grant_voids_proposals() -> None:
 def test_l2_a_grant_based_on_a_list_it_lacks_is_answered_with_hello() -> None:
     replica = settled()
     replica.tell(Notice(ROUND))
-    change = whole(LATER).__class__(QuorumId(9, 9), (), ())
+    change = full_list(LATER).__class__(QuorumId(9, 9), (), ())
     (hello,) = sent(replica.tell(Grant(ROUND, LATER.id, change, 0, 0, Action.GO_ON)))
     assert isinstance(hello, Hello)
     assert replica.is_frozen
@@ -174,17 +174,17 @@ def test_l3_proposals_are_kept_until_the_quorum_passes_them() -> None:
 
 def test_l4_a_switch_is_for_those_without_the_state() -> None:
     assert not [
-        e for e in settled().tell(Switch(GROWN.id, whole(GROWN))) if not isinstance(e, Sever)
+        e for e in settled().tell(Switch(GROWN.id, full_list(GROWN))) if not isinstance(e, Sever)
     ]
     replica = joined()
-    replica.tell(Switch(GROWN.id, whole(GROWN)))
+    replica.tell(Switch(GROWN.id, full_list(GROWN)))
     assert replica.quorum == GROWN
 
 
 def test_l4_a_group_that_it_severed_is_not_entered_again() -> None:
     replica = joined()
-    replica.tell(Switch(FIRST.id, whole(FIRST)), LinkDown(), LinkUp(), welcome())
-    (failed,) = sent(replica.tell(Switch(FIRST.id, whole(FIRST))))
+    replica.tell(Switch(FIRST.id, full_list(FIRST)), LinkDown(), LinkUp(), welcome())
+    (failed,) = sent(replica.tell(Switch(FIRST.id, full_list(FIRST))))
     assert isinstance(failed, Failed)
     assert replica.quorum is None
 
@@ -231,7 +231,7 @@ def test_l6_one_hello_a_link() -> None:
 
 def test_l6_without_the_state_it_leaves_its_group_first() -> None:
     replica = joined()
-    replica.tell(Switch(FIRST.id, whole(FIRST)), LinkDown())
+    replica.tell(Switch(FIRST.id, full_list(FIRST)), LinkDown())
     effects = replica.tell(LinkUp())
     assert effects[0] == Sever(FIRST.id)
     (hello,) = sent(effects)

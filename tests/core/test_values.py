@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.core.messages import MembersChange, applied, changed, whole
-from everstep.core.recovery import DONORS_MAX, READERS_MAX, Claim, plan_recovery
+from everstep.core.messages import MembersChange, apply_change, full_list, members_diff
+from everstep.core.recovery import DONORS_MAX, RECEIVERS_MAX, Claim, plan_recovery
 from everstep.core.types import (
     LineageEntry,
     LocalProtocolError,
@@ -80,9 +80,9 @@ def test_a_difference_applied_to_its_base_gives_the_new_list(
     old: tuple[Member, ...], new: tuple[Member, ...]
 ) -> None:
     base, target = Quorum(QuorumId(1, 1), old, "s"), Quorum(QuorumId(1, 2), new, "t")
-    for change, known in ((changed(target, base), base), (whole(target), None)):
+    for change, known in ((members_diff(target, base), base), (full_list(target), None)):
         wired = msgspec.msgpack.decode(msgspec.msgpack.encode(change), type=MembersChange)
-        assert applied(wired, target.id, known) == target
+        assert apply_change(wired, target.id, known) == target
 
 
 @given(st.lists(st.booleans(), min_size=1))
@@ -106,7 +106,7 @@ def test_every_joiner_gets_a_source_that_holds_the_state(holds: list[bool]) -> N
         assert all(holds[donor] for donor in donors)
         assert all(receiver in plan.receivers_of(donor) for donor in donors)
     readers = [len(plan.receivers_of(rank)) for rank, has in enumerate(holds) if has]
-    assert max(readers) <= max(READERS_MAX + DONORS_MAX, -(-len(first) // len(served)))
+    assert max(readers) <= max(RECEIVERS_MAX + DONORS_MAX, -(-len(first) // len(served)))
 
 
 def test_holders_that_disagree_are_a_bug() -> None:

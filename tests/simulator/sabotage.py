@@ -34,7 +34,7 @@ from everstep.core.messages import (
     Send,
     Switch,
     ToMember,
-    whole,
+    full_list,
 )
 from everstep.core.recovery import Claim, RecoveryPlan
 from everstep.core.types import Action, MemberId, Phase, Quorum, QuorumId, Report
@@ -381,7 +381,7 @@ class _SwitchesFoundersAgain(Admission):
         ):
             return [
                 Send(
-                    Switch(state.current.id, whole(state.current)),
+                    Switch(state.current.id, full_list(state.current)),
                     self._roster.links_of([peer.member]),
                 )
             ]

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from everstep.core.recovery import RecoveryOutcome, RecoveryReport, merged
+from everstep.core.recovery import RecoveryOutcome, RecoveryReport, merge_reports
 from everstep.core.types import QuorumId
 from everstep.engine.fetch_watch import watched as watching
 from everstep.recovery import Snapshot
@@ -95,14 +95,16 @@ def test_the_ranks_of_a_group_are_told_as_one_that_ends_with_the_last() -> None:
         quorum_id=QuorumId(1, 2), step=3, done_bytes=4, total_bytes=8, transport="http", retries=1
     )
     stale = RecoveryReport(quorum_id=QuorumId(1, 1), step=1, outcome=RecoveryOutcome.FAILED)
-    assert merged([None], 2) is None
-    early = merged([None, done, stale], 2)
+    assert merge_reports([None], 2) is None
+    early = merge_reports([None, done, stale], 2)
     assert early is not None
     assert (early.outcome, early.done_bytes) == (RecoveryOutcome.FETCHING, 8), (
         "the other rank is only late"
     )
-    assert merged([done, done], 2) == msgspec.structs.replace(done, done_bytes=16, total_bytes=16)
-    both = merged([done, half], 2)
+    assert merge_reports([done, done], 2) == msgspec.structs.replace(
+        done, done_bytes=16, total_bytes=16
+    )
+    both = merge_reports([done, half], 2)
     assert both is not None
     assert (both.outcome, both.done_bytes, both.total_bytes) == (RecoveryOutcome.FETCHING, 12, 16)
     assert (both.transport, both.retries) == ("http", 1)

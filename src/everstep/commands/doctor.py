@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from everstep import __version__
-from everstep.core.messages import PROTOCOL_VERSION, speak_together
+from everstep.core.messages import PROTOCOL_VERSION, are_compatible
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.launcher.machine import torch_accelerator
 from everstep.launcher.node_health import Finding, Subject, clock, disk, gpus, shared_memory
@@ -64,7 +64,7 @@ def _lighthouse(target: LinkTarget) -> Iterator[Finding]:
     took_s = time.monotonic() - began_at
     answers = f"{target.url} answers in {1000 * took_s:.0f} ms"
     # A lighthouse of release 0.2.0 has protocol version 4, and accepts no other version.
-    is_incompatible = theirs <= 4 or not speak_together(theirs, PROTOCOL_VERSION)
+    is_incompatible = theirs <= 4 or not are_compatible(theirs, PROTOCOL_VERSION)
     if is_incompatible:
         remedy = (
             "install the same release of everstep there and here: "

@@ -1,10 +1,7 @@
 """Tells from quorum ids whether one training state of a job descends from another.
 
-A *record* is what the lighthouse's journal stores of a job. A *branch* is the sequence of quorums
-that led to a state. A *history* is one line of committed steps, from step 0 or from a checkpoint.
-
-A quorum id is a pair (epoch, seq), and the lighthouse takes a new *epoch* each time it starts. So
-ids only grow, but a higher id does not prove a newer state: a lighthouse that starts on an old
+A quorum id is a pair (epoch, seq), and the lighthouse takes a new epoch each time it starts. So ids
+only grow, but a higher id does not prove a newer state: a lighthouse that starts on an old journal
 record issues ids that exceed even those of a newer, lost record. Each start leaves a *gap*: the
 ids between the record's newest id and the new epoch. If a member's quorum id lies in a gap, the
 record never knew that quorum, however often the lighthouse has started since.
@@ -20,8 +17,7 @@ from everstep.core.types import QuorumId
 # Only the newest gaps are kept. A start of the lighthouse adds one only if a quorum id was issued
 # since the previous start.
 GAPS_MAX = 64
-# This is higher than any id that a lighthouse issues.
-_LAST_ID = QuorumId(1 << 62, 0)
+_ABOVE_ALL_IDS = QuorumId(1 << 62, 0)
 
 
 class Gap(msgspec.Struct, frozen=True, array_like=True):
@@ -29,6 +25,9 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
 
     after: QuorumId
     epoch: int
+
+    def contains(self, quorum_id: QuorumId) -> bool:
+        return self.after < quorum_id and quorum_id.epoch < self.epoch
 
 
 class Branch(msgspec.Struct, frozen=True, array_like=True):
@@ -43,12 +42,12 @@ class Branch(msgspec.Struct, frozen=True, array_like=True):
         """Return whether this branch includes `quorum_id`, an id from the same lighthouse."""
         if quorum_id > self.newest:
             return False
-        return not any(gap.after < quorum_id and quorum_id.epoch < gap.epoch for gap in self.gaps)
+        return not any(gap.contains(quorum_id) for gap in self.gaps)
 
     def continues(self, other: "Branch") -> bool:
         """Return whether this branch is `other`, or descends from it."""
-        is_one_history = (self.lighthouse, self.history) == (other.lighthouse, other.history)
-        return is_one_history and self.has_passed(other.newest)
+        is_same_history = (self.lighthouse, self.history) == (other.lighthouse, other.history)
+        return is_same_history and self.has_passed(other.newest)
 
     def up_to(self, quorum_id: QuorumId) -> "Branch":
         """Return the part of this branch that ends with that quorum."""
@@ -57,11 +56,14 @@ class Branch(msgspec.Struct, frozen=True, array_like=True):
 
     def whole_history(self) -> "Branch":
         """Return a branch that continues every branch of this history."""
-        return Branch(self.lighthouse, self.history, _LAST_ID)
+        return Branch(self.lighthouse, self.history, _ABOVE_ALL_IDS)
 
 
 def with_gap(gaps: tuple[Gap, ...], after: QuorumId, epoch: int) -> tuple[Gap, ...]:
     """Add the gap from `after` to `epoch`, or extend the last gap if no id was issued after it."""
-    if gaps and after <= QuorumId(gaps[-1].epoch, 0):
-        return (*gaps[:-1], Gap(gaps[-1].after, epoch))
+    if gaps:
+        *earlier, last = gaps
+        is_last_epoch_unused = after <= QuorumId(last.epoch, seq=0)
+        if is_last_epoch_unused:
+            return (*earlier, Gap(last.after, epoch))
     return (*gaps, Gap(after, epoch))[-GAPS_MAX:]

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 PROTOCOL_VERSION = 5
 
 
-def speak_together(one: int, other: int) -> bool:
+def are_compatible(one: int, other: int) -> bool:
     """Return whether these two protocol versions are compatible."""
     return abs(one - other) <= 1
 
@@ -94,7 +94,7 @@ class Activity(enum.IntEnum):
 
 
 # During these activities the training thread runs the user's script, and waits for nobody.
-OF_THE_SCRIPT = (Activity.COMPUTING, Activity.EVALUATING)
+SCRIPT_ACTIVITIES = (Activity.COMPUTING, Activity.EVALUATING)
 # A heartbeat splits the computing time into these parts, besides the script's own sections.
 LOADING = "loading data"
 MODEL = "the forward and backward pass"
@@ -484,7 +484,7 @@ class Tell(msgspec.Struct, frozen=True):
 Effect = Send | SendToNodes | Sever | Exit | Close | Persist | Log | Publish | Tell
 
 
-def changed(new: Quorum, base: Quorum) -> MembersChange:
+def members_diff(new: Quorum, base: Quorum) -> MembersChange:
     """Describe `new` as its difference from `base`."""
     old_members = set(base.members)
     new_members = set(new.members)
@@ -493,12 +493,12 @@ def changed(new: Quorum, base: Quorum) -> MembersChange:
     return MembersChange(base.id, removed, added, new.store)
 
 
-def whole(new: Quorum) -> MembersChange:
+def full_list(new: Quorum) -> MembersChange:
     """Describe `new` by its whole member list."""
     return MembersChange(None, (), new.members, new.store)
 
 
-def applied(change: MembersChange, quorum_id: QuorumId, base: Quorum | None) -> Quorum:
+def apply_change(change: MembersChange, quorum_id: QuorumId, base: Quorum | None) -> Quorum:
     """Return the quorum that `change` describes. `base` is the quorum that it differs from."""
     # An added member replaces the entry that `base` has under the same id.
     dropped = {*change.removed, *(member.id for member in change.added)}

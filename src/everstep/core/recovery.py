@@ -6,8 +6,8 @@ heartbeat is sent when a recovery begins and when it ends.
 
 A *holder* is a member that has the state, and a *donor* is a holder that sends it to a joiner. A
 joiner *runs along* if it takes part in steps while it still fetches the state (member/partial.py).
-Otherwise the whole quorum waits until the transfer is done. Except in `merged`, a *rank* is a
-member's position in the quorum.
+Otherwise the whole quorum waits until the transfer is done. In a plan, a rank is a member's
+position in the quorum.
 """
 
 import enum
@@ -20,10 +20,10 @@ from everstep.core.types import Lineage, LocalProtocolError, QuorumId, Seconds, 
 # One receiver fetches from at most this many donors.
 DONORS_MAX = 8
 # One donor serves at most this many receivers, unless a receiver would then have no donor.
-READERS_MAX = 16
+RECEIVERS_MAX = 16
 # Heartbeats repeat a recovery's report for this long after its end, so that the lighthouse gets it
 # even if the link has to reconnect.
-SHOWN_S = 5.0
+REPORT_REPEAT_S = 5.0
 DETAIL_CHARS_MAX = 200
 
 
@@ -71,7 +71,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
         """Return the receiver's source, then other ranks that may send it parts of the state."""
         if receiver in self.partial:
             return (self.partial[receiver],)
-        fair_share = READERS_MAX * len(self.holders) // len(self.source_of)
+        fair_share = RECEIVERS_MAX * len(self.holders) // len(self.source_of)
         count = min(DONORS_MAX, max(1, fair_share))
         source_index = self.holders.index(self.source_of[receiver])
         source_first = self.holders[source_index:] + self.holders[:source_index]
@@ -90,26 +90,26 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
     holders = [rank for rank, claim in enumerate(claims) if claim.lineage is not None]
     if not holders:
         raise LocalProtocolError("a quorum without a member that holds the state")
-    first = claims[holders[0]]
+    reference = claims[holders[0]]
     for rank in holders:
-        if (claims[rank].lineage, claims[rank].attempt) != (first.lineage, first.attempt):
+        if (claims[rank].lineage, claims[rank].attempt) != (reference.lineage, reference.attempt):
             raise LocalProtocolError(
-                f"members of one quorum start from {first} and {claims[rank]} (rank {rank})"
+                f"members of one quorum start from {reference} and {claims[rank]} (rank {rank})"
             )
-    assert first.lineage is not None
+    assert reference.lineage is not None
     units = max(claims[rank].units for rank in holders)
     if units > 0 and len(holders) < len(claims):
         raise LocalProtocolError("a member without state enters in the middle of a step")
     joiners = [rank for rank, claim in enumerate(claims) if claim.lineage is None]
     donor_of = {rank: holders[i % len(holders)] for i, rank in enumerate(joiners)}
     source_of = {rank: donor for rank, donor in donor_of.items() if not claims[rank].is_partial}
-    all_run_along = _may_run_along(claims, first.lineage, len(holders))
+    all_run_along = _may_run_along(claims, reference.lineage, len(holders))
     partial = {
-        rank: donor for rank, donor in donor_of.items() if all_run_along or rank not in source_of
+        rank: donor for rank, donor in donor_of.items() if all_run_along or claims[rank].is_partial
     }
     return RecoveryPlan(
-        lineage=first.lineage,
-        attempt=first.attempt,
+        lineage=reference.lineage,
+        attempt=reference.attempt,
         source_of=source_of,
         holders=tuple(holders),
         units=units,
@@ -118,18 +118,17 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
     )
 
 
-def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holders: int) -> bool:
+def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holder_count: int) -> bool:
     """Return whether the joiners run along (rule P1). If not, the quorum waits for the transfer.
 
     Joiners do not run along where waiting costs nothing: before a history's first step, or while
     the holders are too few to commit. Nor do they if there is just one holder and a joiner has an
     older state. That state may be the only backup, and running along would overwrite it.
     """
-    # `genesis` is the lineage that a history has before its first committed step.
-    begins_history = lineage == genesis(lineage.history, lineage.step)
-    are_too_few = holders < max(claim.min_replicas for claim in claims)
-    risks_last_spare = holders == 1 and any(claim.has_older_state for claim in claims)
-    if begins_history or are_too_few or risks_last_spare:
+    is_before_first_step = lineage == genesis(lineage.history, lineage.step)
+    are_too_few = holder_count < max(claim.min_replicas for claim in claims)
+    risks_only_backup = holder_count == 1 and any(claim.has_older_state for claim in claims)
+    if is_before_first_step or are_too_few or risks_only_backup:
         return False
     return all(claim.runs_along for claim in claims)
 
@@ -175,7 +174,7 @@ class RecoveryReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     detail: str = ""
 
 
-def merged(reports: Iterable[RecoveryReport | None], ranks: int) -> RecoveryReport | None:
+def merge_reports(reports: Iterable[RecoveryReport | None], ranks: int) -> RecoveryReport | None:
     """Add up the reports of a group's ranks. Only reports about the newest quorum count.
 
     The group's recovery is done only when every rank is done.

@@ -22,7 +22,7 @@ JOB_ID_CHARS_MAX = 128
 # An event or a log line names at most this many members. The exception is a RESYNC event, which
 # gives a reader that has missed events the current state: it names all members.
 NAMES_MAX = 64
-_NATURAL = re.compile(r"(\d+)")
+_DIGITS = re.compile(r"(\d+)")
 _encoder = msgspec.msgpack.Encoder()
 # No duration or instant is larger than this.
 SECONDS_MAX = 1e12
@@ -31,19 +31,19 @@ Seconds = Annotated[float, msgspec.Meta(ge=0.0, le=SECONDS_MAX)]
 Interval = Annotated[float, msgspec.Meta(gt=0.0, le=SECONDS_MAX)]
 Address = tuple[str, int]  # numeric host, port
 _Key = TypeVar("_Key")
-_Kept = TypeVar("_Kept")
+_Value = TypeVar("_Value")
 
 
-class Newest(dict[_Key, _Kept]):
-    """A dict of at most `most` keys. When it is full, the key that was added first is dropped."""
+class BoundedDict(dict[_Key, _Value]):
+    """A dict of at most `max_size` keys. When it is full, the oldest key is dropped."""
 
-    def __init__(self, most: int) -> None:
+    def __init__(self, max_size: int) -> None:
         super().__init__()
-        self._most = most
+        self._max_size = max_size
 
-    def __setitem__(self, key: _Key, value: _Kept) -> None:
+    def __setitem__(self, key: _Key, value: _Value) -> None:
         super().__setitem__(key, value)
-        if len(self) > self._most:
+        if len(self) > self._max_size:
             del self[next(iter(self))]
 
 
@@ -263,6 +263,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def step(self) -> int:
+        """The member's last committed step, or -1 if it has no state."""
         return self.lineage.step if self.lineage else -1
 
 
@@ -305,7 +306,7 @@ class RefusalCode(str, enum.Enum):
 @functools.lru_cache(maxsize=1 << 17)
 def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
     """Return a sort key that puts `node2` before `node10`."""
-    parts = _NATURAL.split(text)
+    parts = _DIGITS.split(text)
     # Each part becomes (is text, number, text), so that a number is never compared with a string.
     return tuple((0, int(part), "") if part.isdecimal() else (1, 0, part) for part in parts if part)
 
@@ -316,12 +317,12 @@ def in_rank_order(members: Iterable[Member]) -> tuple[Member, ...]:
     Members that have rejoined after a failure come last, with the oldest incarnation first.
     """
 
-    def position(member: Member) -> tuple[object, ...]:
+    def sort_key(member: Member) -> tuple[object, ...]:
         name = member.id.replica_id
-        returned_as = member.id.incarnation if member.has_returned else 0
-        return returned_as, natural_key(name), name, member.id.incarnation
+        rejoin_order = member.id.incarnation if member.has_returned else 0
+        return rejoin_order, natural_key(name), name, member.id.incarnation
 
-    return tuple(sorted(members, key=position))
+    return tuple(sorted(members, key=sort_key))
 
 
 def host_and_port(text: str) -> Address:

@@ -6,7 +6,7 @@ import threading
 import msgspec
 
 from everstep.core.hangs.stacks import own_line
-from everstep.core.messages import OF_THE_SCRIPT, Heartbeat
+from everstep.core.messages import SCRIPT_ACTIVITIES, Heartbeat
 
 # The line is only looked up once the script has been in one activity for this long, so that
 # ordinary steps pay nothing.
@@ -15,7 +15,7 @@ PLACE_AFTER_S = 2.0
 
 def with_whereabouts(beat: Heartbeat, last_step: int) -> Heartbeat:
     """Return the heartbeat with `last_step` and the script's line. Any thread may call this."""
-    stands = beat.activity in OF_THE_SCRIPT and beat.activity_s >= PLACE_AFTER_S
+    stands = beat.activity in SCRIPT_ACTIVITIES and beat.activity_s >= PLACE_AFTER_S
     return msgspec.structs.replace(beat, last_step=last_step, place=_own_line() if stands else "")
 
 

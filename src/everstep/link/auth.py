@@ -19,7 +19,7 @@ from functools import partial
 
 import msgspec
 
-from everstep.core.messages import PROTOCOL_VERSION, Refused, speak_together
+from everstep.core.messages import PROTOCOL_VERSION, Refused, are_compatible
 from everstep.core.types import JOB_ID_CHARS_MAX, RefusalCode
 from everstep.errors import LighthouseRefused
 from everstep.link import codec
@@ -130,7 +130,7 @@ def challenge(token: bytes | None) -> Challenge:
 
 def judge(token: bytes | None, asked: Challenge, answer: Answer) -> Accepted | Refused:
     """Check a client's Answer to our challenge."""
-    if not speak_together(answer.version, asked.version):
+    if not are_compatible(answer.version, asked.version):
         detail = (
             f"the lighthouse speaks protocol version {asked.version}, "
             f"the client version {answer.version}: "

@@ -41,7 +41,7 @@ from everstep.core.failover.raft import Out, Raft
 from everstep.core.failover.search import Search
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.core.messages import JournalRecord
-from everstep.core.types import Newest, host_and_port
+from everstep.core.types import BoundedDict, host_and_port
 
 # The interval at which an agent polls its leader. While the leader is silent, the agent polls every
 # address that it knows, at half this interval.
@@ -115,15 +115,14 @@ class Council:
         self._ask_at = now
         self._invite_at = now
         # More addresses to poll: those of unexpected senders, and of leaders that others named.
-        # `Newest` is a dict that drops its oldest key when it is full.
-        self._hints: dict[str, None] = Newest(HINTS_MAX)
+        self._hints: dict[str, None] = BoundedDict(HINTS_MAX)
         # The addresses of past and present voters. They are polled while the leader is silent,
         # since an agent at one of them may have forced the lead.
         self._former: tuple[str, ...] = ()
         # The job's endpoints are this agent's own, and those of the other agents of its council.
         self._endpoints = dict.fromkeys(config.endpoints)
         # For each address at which another job has answered, the endpoints of that job.
-        self.other_jobs: dict[str, tuple[str, ...]] = Newest(OTHER_JOBS_MAX)
+        self.other_jobs: dict[str, tuple[str, ...]] = BoundedDict(OTHER_JOBS_MAX)
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
         remembered = [address for address in config.remembered if address in self._contacts]

@@ -24,13 +24,13 @@ from everstep.core.messages import (
     Switch,
     Waiting,
     Welcome,
-    whole,
+    full_list,
 )
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import (
     REPLICA_ID_CHARS_MAX,
+    BoundedDict,
     MemberId,
-    Newest,
     RefusalCode,
 )
 
@@ -59,7 +59,7 @@ class Admission:
         # A contender is a process that claims the replica_id of a connected process. This maps each
         # contender's nonce (the id of its process) to a time. If the connected process is heard
         # after that time, it is certainly alive, and the contender is refused.
-        self._judged_at: dict[str, float] = Newest(CONTENDERS_MAX)
+        self._judged_at: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # For each replica_id, this is the incarnation that was last a joiner.
         self._waits_as: dict[str, MemberId] = {}
 
@@ -306,7 +306,7 @@ class Admission:
                     (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
                 )
             switch = Send(
-                Switch(state.current.id, whole(state.current)), self._roster.links_of([member])
+                Switch(state.current.id, full_list(state.current)), self._roster.links_of([member])
             )
             peer.known[state.current.id] = None
             return [switch, *self._changes.resend_proposal(member)]

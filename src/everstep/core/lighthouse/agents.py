@@ -26,7 +26,7 @@ import msgspec
 from everstep.core.lighthouse.lighthouse_state import JobState, Peer
 from everstep.core.lighthouse.reconfiguration import Reconfigurer
 from everstep.core.messages import (
-    OF_THE_SCRIPT,
+    SCRIPT_ACTIVITIES,
     Activity,
     Cause,
     Close,
@@ -47,7 +47,7 @@ from everstep.core.rendezvous.node_messages import (
     WorkersRunning,
 )
 from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.types import MemberId, Newest
+from everstep.core.types import BoundedDict, MemberId
 
 # The maximum number of workers of one agent.
 WORKERS_MAX = 1024
@@ -92,18 +92,18 @@ class WorkerBook:
         # For each agent's link, these are the workers that it runs.
         self.workers_of: dict[int, tuple[str, ...]] = {}
         # The workers that have ended, each with the cause.
-        self._ended: dict[str, str] = Newest(KEPT_MAX)
+        self._ended: dict[str, str] = BoundedDict(KEPT_MAX)
         # These workers must be killed. The value names the *history* that went on without the
         # worker: one line of committed steps, from step 0 or from a checkpoint.
-        self._condemned: dict[str, str] = Newest(KEPT_MAX)
+        self._condemned: dict[str, str] = BoundedDict(KEPT_MAX)
         # The groups that finished the job, and the links of the agents that were connected then.
         self._finishers: frozenset[str] = frozenset()
         self._finished_under: frozenset[int] = frozenset()
         # The links of agents that connected after the job's end, while an agent of
         # `_finished_under` was still connected.
-        self._came_at_the_end: dict[int, None] = Newest(KEPT_MAX)
+        self._came_at_the_end: dict[int, None] = BoundedDict(KEPT_MAX)
         # The groups that a Grant has left out.
-        self.left_out: dict[str, None] = Newest(KEPT_MAX)
+        self.left_out: dict[str, None] = BoundedDict(KEPT_MAX)
         # The job finished without these groups. The value is the nonce of the group's process that
         # was refused with JOB_FINISHED, or "" if no process has connected yet.
         self._missing: dict[str, str] = {}
@@ -369,7 +369,7 @@ class Agents:
         silent_s = now - peer.heard_at
         # If the member last ran its script, assume that it still does. Otherwise assume that it
         # has been computing since it was last heard.
-        if beat.activity in OF_THE_SCRIPT:
+        if beat.activity in SCRIPT_ACTIVITIES:
             assumed = msgspec.structs.replace(beat, activity_s=beat.activity_s + silent_s)
         else:
             assumed = msgspec.structs.replace(

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
-from everstep.core.types import MemberId, Newest
+from everstep.core.types import BoundedDict, MemberId
 
 # For at least this long after a pause, a single complaint is enough to leave the group out again.
 PROBATION_S = 60.0
@@ -53,8 +53,8 @@ class BrokenPaths:
         self._complaints: dict[tuple[MemberId, MemberId], None] = {}
         # For each broken path, this is the step at which it was last reported.
         self._broken: dict[Pair, int] = {}
-        # Each group's last pause, by replica_id. `Newest` drops its oldest key when it is full.
-        self._pauses: dict[str, Pause] = Newest(KEPT_MAX)
+        # Each group's last pause, by replica_id.
+        self._pauses: dict[str, Pause] = BoundedDict(KEPT_MAX)
 
     def complain(self, reporter: MemberId, peer: MemberId) -> None:
         """Note that `reporter` got no answer from `peer` in a collective of the current quorum."""

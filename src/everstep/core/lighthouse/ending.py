@@ -17,7 +17,7 @@ from collections.abc import Iterable
 import msgspec
 
 from everstep.core.messages import Cause
-from everstep.core.types import REPLICA_ID_CHARS_MAX, Member, MemberId, Newest, Quorum
+from everstep.core.types import REPLICA_ID_CHARS_MAX, BoundedDict, Member, MemberId, Quorum
 
 KEPT_MAX = 100_000
 # A member that is left out for these causes has not failed.
@@ -29,13 +29,12 @@ class Ending:
 
     def __init__(self, failed: Iterable[str] = ()) -> None:
         """`failed` comes from the journal."""
-        # The groups that have failed. When one of them joins, it counts as returned. A `Newest` is
-        # a dict that drops its oldest key when it is full.
-        self.failed: dict[str, None] = Newest(KEPT_MAX)
+        # The groups that have failed. When one of them joins, it counts as returned.
+        self.failed: dict[str, None] = BoundedDict(KEPT_MAX)
         self.failed.update(dict.fromkeys(failed))
         # Maps each group that has finished its training to the incarnation that did so.
-        self.finished: dict[str, MemberId] = Newest(KEPT_MAX)
-        self._relieved: dict[MemberId, None] = Newest(KEPT_MAX)
+        self.finished: dict[str, MemberId] = BoundedDict(KEPT_MAX)
+        self._relieved: dict[MemberId, None] = BoundedDict(KEPT_MAX)
 
     def history_begins(self, founders: Iterable[MemberId]) -> None:
         """Forget all finishes, and the failures of `founders`, the members of a new first quorum.

@@ -32,14 +32,14 @@ from everstep.core.messages import (
     Persist,
     Send,
     ToMember,
-    changed,
-    whole,
+    full_list,
+    members_diff,
 )
 from everstep.core.types import (
+    BoundedDict,
     FailureRound,
     Member,
     MemberId,
-    Newest,
     Quorum,
     QuorumId,
     Report,
@@ -66,8 +66,9 @@ class Peer(msgspec.Struct):
     hello: Hello
     link: int | None
     # The process has the member lists of these quorums, or they are on their way to it.
-    # `Newest(n)` is a dict that drops its oldest key when it has more than n.
-    known: dict[QuorumId, None] = msgspec.field(default_factory=lambda: Newest(LISTS_KNOWN_MAX))
+    known: dict[QuorumId, None] = msgspec.field(
+        default_factory=lambda: BoundedDict(LISTS_KNOWN_MAX)
+    )
     heartbeat: Heartbeat = Heartbeat()
     heard_at: float = 0.0
     # The process has said Goodbye.
@@ -188,9 +189,9 @@ class Roster:
                 peer.known[new.id] = None
         groups: list[tuple[MembersChange, tuple[int, ...]]] = []
         if having and base is not None:
-            groups.append((changed(new, base), tuple(having)))
+            groups.append((members_diff(new, base), tuple(having)))
         if lacking:
-            groups.append((whole(new), tuple(lacking)))
+            groups.append((full_list(new), tuple(lacking)))
         return groups
 
 
@@ -303,7 +304,7 @@ class JobState:
         self.is_clueless = is_doubtful or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
         # These groups certainly hold no state: they started anew, died, or were given up.
-        self.gone: dict[str, None] = Newest(GONE_KEPT_MAX)
+        self.gone: dict[str, None] = BoundedDict(GONE_KEPT_MAX)
         # The highest quorum id in the record as it was loaded, or in any Hello since.
         self.counter = record.newest
         self.closed = record.closed  # the obsolete branches
@@ -345,7 +346,7 @@ class JobState:
         self.evicted: dict[str, int] = {}
         # Members that are left out for lack of progress, although they still send heartbeats. They
         # may not know it yet.
-        self.stuck: dict[MemberId, Cause] = Newest(STUCK_KEPT_MAX)
+        self.stuck: dict[MemberId, Cause] = BoundedDict(STUCK_KEPT_MAX)
         # These members are to leave at a step boundary.
         self.leaving: dict[MemberId, None] = {m: None for m in record.leaving if self.is_current(m)}
         # These known members have said Goodbye. The value says whether the member held the state.

@@ -28,7 +28,7 @@ from collections.abc import Callable
 import msgspec
 
 from everstep.core.hangs.learning import LearnedLimit
-from everstep.core.messages import OF_THE_SCRIPT, Activity, Cause, Heartbeat
+from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Cause, Heartbeat
 from everstep.core.types import MemberId, Quorum
 
 FACTOR = 10.0
@@ -238,4 +238,4 @@ def _is_newcomer(laggard: _Laggard) -> bool:
 
 def is_of_the_script(beat: Heartbeat) -> bool:
     """Return whether the member is computing or evaluating, and is in no section."""
-    return beat.activity in OF_THE_SCRIPT and not beat.section
+    return beat.activity in SCRIPT_ACTIVITIES and not beat.section

@@ -44,19 +44,25 @@ from everstep.core.messages import (
     Refused,
     Send,
     Sever,
-    applied,
+    apply_change,
 )
-from everstep.core.recovery import SHOWN_S, Claim, RecoveryPlan, RecoveryReport, plan_recovery
+from everstep.core.recovery import (
+    REPORT_REPEAT_S,
+    Claim,
+    RecoveryPlan,
+    RecoveryReport,
+    plan_recovery,
+)
 from everstep.core.status.ledger import Account
 from everstep.core.types import (
     NAMES_MAX,
     NO_ROUND,
+    BoundedDict,
     FailureRound,
     Lineage,
     LineageEntry,
     LocalProtocolError,
     MemberId,
-    Newest,
     Phase,
     Quorum,
     QuorumId,
@@ -147,7 +153,7 @@ class ReplicaState:
         self._held_back = 0
         # The newest quorums that it has heard of, entered or only proposed. The lighthouse sends a
         # new member list as a difference from one of these.
-        self._lists: dict[QuorumId, Quorum] = Newest(LISTS_KEPT_MAX)
+        self._lists: dict[QuorumId, Quorum] = BoundedDict(LISTS_KEPT_MAX)
         # The last quorum that it has left. Its collectives are aborted, so it cannot be re-entered.
         self._left_quorum: QuorumId | None = None
 
@@ -294,7 +300,7 @@ class ReplicaState:
             stopwatch.note_heartbeat(self._beat_at, now)
         if not self.holds_state:
             # A group reports its recovery until every rank has its part, and a little longer.
-            self._recovery_until = now + SHOWN_S
+            self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed = self.failed_save
         return Heartbeat(
@@ -581,7 +587,7 @@ class ReplicaState:
         base = self._lists.get(change.base) if change.base is not None else None
         if change.base is not None and base is None:
             return None
-        quorum = applied(change, quorum_id, base)
+        quorum = apply_change(change, quorum_id, base)
         self._lists[quorum.id] = quorum
         return quorum
 

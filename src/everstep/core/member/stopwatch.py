@@ -12,7 +12,7 @@ values that belong together are kept in a tuple, which is replaced in one assign
 
 import dataclasses
 
-from everstep.core.messages import BETWEEN, EVALUATION, LOADING, MODEL, OF_THE_SCRIPT, Activity
+from everstep.core.messages import BETWEEN, EVALUATION, LOADING, MODEL, SCRIPT_ACTIVITIES, Activity
 from everstep.core.status.full_pace import FullPace
 from everstep.core.status.ledger import Account, JobTime, Ledger
 
@@ -102,8 +102,7 @@ class Stopwatch:
         """
         self._count(now)
         activity, _ = self.doing
-        # OF_THE_SCRIPT is COMPUTING and EVALUATING, in which the thread waits for nobody.
-        if activity in OF_THE_SCRIPT:
+        if activity in SCRIPT_ACTIVITIES:
             self.doing = (Activity.EVALUATING, now)
 
     def train(self, now: float) -> None:
@@ -137,13 +136,13 @@ class Stopwatch:
         self._count(now)
         self._sections = self._sections[:-1]
         activity, _ = self.doing
-        if activity in OF_THE_SCRIPT:
+        if activity in SCRIPT_ACTIVITIES:
             self.doing = (activity, now)
 
     def _count(self, now: float) -> None:
         """If the script was running, add the time since the last call to `_computed_s`."""
         activity, _ = self.doing
-        if activity in OF_THE_SCRIPT:
+        if activity in SCRIPT_ACTIVITIES:
             if self._sections:
                 name = self._sections[-1]
             elif activity is Activity.EVALUATING:

@@ -23,7 +23,7 @@ from everstep.core.messages import (
     Ready,
     Send,
 )
-from everstep.core.recovery import merged
+from everstep.core.recovery import merge_reports
 from everstep.core.types import NO_ROUND, FailureRound
 
 # A rank counts as silent after this time, until the lighthouse's Welcome sets a heartbeat interval.
@@ -66,7 +66,7 @@ class Vouching:
             longest_s=max(beat.longest_s for beat in beats),
             computed_ms=_computed_by_group(computed_ms),
             slowest_rank=_slowest_rank(computed_ms),
-            recovery=merged([beat.recovery for beat in beats], ranks=1 + len(self.heard_at)),
+            recovery=merge_reports([beat.recovery for beat in beats], ranks=1 + len(self.heard_at)),
         )
 
     def froze(self, rank: int, round_: FailureRound) -> None:

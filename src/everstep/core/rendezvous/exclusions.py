@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from everstep.core.rendezvous.node_messages import ExcludedNode, NodeSpec
 from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
-from everstep.core.types import REPLICA_ID_CHARS_MAX, Newest
+from everstep.core.types import REPLICA_ID_CHARS_MAX, BoundedDict
 
 # The maximum number of excluded machines. A further one is not excluded, and the log says so.
 EXCLUDED_MAX = 256
@@ -31,8 +31,8 @@ class Exclusions:
     def __init__(self) -> None:
         self._reasons: dict[str, str] = {}
         # For each machine, the losses of its agents, by the nonce (a random id) of the process that
-        # was lost. `Newest` is a dict that drops its oldest key when it is full.
-        self._losses: dict[str, dict[str, _Loss]] = Newest(LOST_KEPT_MAX)
+        # was lost.
+        self._losses: dict[str, dict[str, _Loss]] = BoundedDict(LOST_KEPT_MAX)
         # This grows with every change of the list.
         self.version = 0
 

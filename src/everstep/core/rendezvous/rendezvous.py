@@ -50,7 +50,7 @@ from everstep.core.rendezvous.rounds import Rounds, Stage
 from everstep.core.rendezvous.seats import Seats
 from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.types import Newest, RendezvousRound
+from everstep.core.types import BoundedDict, RendezvousRound
 
 __all__ = [
     "LinkClosed",
@@ -120,8 +120,8 @@ class RendezvousMachine:
         self._seats: Seats | None = None
         # Maps each contender's nonce, the id of its process, to a time. If the node whose id it
         # claims sends a message after that time, the node is certainly alive, and the contender is
-        # refused. `Newest` is a dict that keeps only its newest entries.
-        self._contenders: dict[str, float] = Newest(CONTENDERS_MAX)
+        # refused.
+        self._contenders: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # The earliest deadline of any node, as `next_deadline` last computed it. A tick that comes
         # much later shows that this process was stopped.
         self._wake_at = math.inf

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from everstep.core.status.explanation import exact_span
-from everstep.core.types import Newest
+from everstep.core.types import BoundedDict
 
 HOUR_S = 3600.0
 # A job that stands still, or a failed group that nobody restarts, is reported after this time.
@@ -109,16 +109,15 @@ class _Receiver:
         # When an alarm of each cause was last handed out.
         self.told_at: dict[AlarmCause, float] = {}
         # The one-time events that were reported: the cause, the group's name or "", and the time.
-        self.told: dict[tuple[AlarmCause, str, float], None] = Newest(ASKERS_MAX)
-        # Newest is a dict that drops its oldest key when it is full.
-        self.askers: dict[str, _LastAsk] = Newest(ASKERS_MAX)
+        self.told: dict[tuple[AlarmCause, str, float], None] = BoundedDict(ASKERS_MAX)
+        self.askers: dict[str, _LastAsk] = BoundedDict(ASKERS_MAX)
 
 
 class Alarms:
     """The alarms of one job."""
 
     def __init__(self) -> None:
-        self._receivers: dict[str, _Receiver] = Newest(RECEIVERS_MAX)
+        self._receivers: dict[str, _Receiver] = BoundedDict(RECEIVERS_MAX)
         self._started_at: float | None = None
         # The job has not been stepping since this time.
         self._stands_since: float | None = None

@@ -10,7 +10,7 @@ import dataclasses
 import msgspec
 
 from everstep.core.status.ledger import Account, Spent
-from everstep.core.types import Newest
+from everstep.core.types import BoundedDict
 
 GROUPS_MAX = 10_000
 
@@ -35,8 +35,7 @@ class Books:
     """Adds up the time of each group's processes, for the `ledger` in a job's status."""
 
     def __init__(self) -> None:
-        # Newest is a dict that drops its oldest key when it is full.
-        self._groups: dict[str, _Group] = Newest(GROUPS_MAX)
+        self._groups: dict[str, _Group] = BoundedDict(GROUPS_MAX)
 
     def heard(self, replica_id: str, nonce: str, spent: Spent, now: float) -> None:
         """Note the time that a heartbeat reports. A new nonce means a new process of the group."""

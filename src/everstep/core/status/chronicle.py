@@ -15,7 +15,7 @@ import msgspec
 from everstep.core.messages import DONE, Cause
 from everstep.core.recovery import RecoveryOutcome
 from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.types import NAMES_MAX, Newest
+from everstep.core.types import NAMES_MAX, BoundedDict
 
 GROUPS_MAX = 10_000
 INCIDENTS_MAX = 200
@@ -142,7 +142,7 @@ class Chronicle:
     """
 
     def __init__(self) -> None:
-        self.groups: dict[str, GroupRecord] = Newest(GROUPS_MAX)
+        self.groups: dict[str, GroupRecord] = BoundedDict(GROUPS_MAX)
         self.incidents: collections.deque[Incident] = collections.deque(maxlen=INCIDENTS_MAX)
         # These are the incidents of the groups that are not back yet.
         self._open: dict[str, Incident] = {}

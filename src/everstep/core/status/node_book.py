@@ -15,7 +15,7 @@ from everstep.core.messages import Heartbeat
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.restart_events import CODE_OK
 from everstep.core.status.node_news import Launched, NodeNews, Stall
-from everstep.core.types import Newest
+from everstep.core.types import BoundedDict
 
 GROUPS_MAX = 10_000
 NODES_KEPT_MAX = 1000
@@ -45,10 +45,11 @@ class _Group:
     launched: Launched
     # The keys are the open links of the group's agents.
     links: dict[int, None] = dataclasses.field(default_factory=dict)
-    # How the group has ended, and the ids of the nodes that have reported its end. `Newest` is a
-    # dict that drops its oldest key when it is full.
+    # How the group has ended, and the ids of the nodes that have reported its end.
     ended: NodeNews | None = None
-    ended_on: dict[str, None] = dataclasses.field(default_factory=lambda: Newest(NODES_KEPT_MAX))
+    ended_on: dict[str, None] = dataclasses.field(
+        default_factory=lambda: BoundedDict(NODES_KEPT_MAX)
+    )
 
 
 class NodeBook:
@@ -56,7 +57,7 @@ class NodeBook:
 
     def __init__(self) -> None:
         self._nodes: dict[int, _Node] = {}
-        self._groups: dict[str, _Group] = Newest(GROUPS_MAX)
+        self._groups: dict[str, _Group] = BoundedDict(GROUPS_MAX)
         # What the first agent of the job's current run has launched.
         self._first: Launched | None = None
         self._newest_start = 0.0

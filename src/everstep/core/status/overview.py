@@ -12,7 +12,7 @@ from everstep.core.lighthouse.lighthouse_state import JobState, Peer, Roster
 from everstep.core.messages import Effect, Publish
 from everstep.core.recovery import DETAIL_CHARS_MAX, DONORS_MAX, RecoveryOutcome, RecoveryReport
 from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.types import MemberId, Newest, Phase
+from everstep.core.types import BoundedDict, MemberId, Phase
 
 # The latest recovery is kept for this many members. The one that began first is dropped first.
 MEMBERS_MAX = 10_000
@@ -31,7 +31,7 @@ class RecoveryBook:
     """
 
     def __init__(self) -> None:
-        self._reports: dict[MemberId, RecoveryReport] = Newest(MEMBERS_MAX)
+        self._reports: dict[MemberId, RecoveryReport] = BoundedDict(MEMBERS_MAX)
 
     def heard(self, member: MemberId, report: RecoveryReport | None) -> list[Effect]:
         """Note the report that a heartbeat carries, and return its events. This is O(1).
