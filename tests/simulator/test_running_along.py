@@ -11,7 +11,7 @@ from everstep.core.types import Member, Phase, Quorum, QuorumId
 from tests.simulator import sabotaged_partial
 from tests.simulator.budgets import Faults
 from tests.simulator.catching_up import Trouble
-from tests.simulator.schedules import LAN, at
+from tests.simulator.schedules import HEAVY, LAN, at
 from tests.simulator.world import World
 
 A_RETURN = (at("VoteCast", "kill", nth=9, by="g1", seconds=0.05),)
@@ -68,6 +68,17 @@ def test_a_group_that_cannot_join_stays_out_after_three_tries(trouble: Trouble, 
     assert outcome.verdict == "ok", str(outcome)
     assert sum("stepped aside" in line for line in lines) == 3
     assert [it.replica_id for it in world.living() if it.replica.stays_out] == ["g1"]
+
+
+def test_a_slow_group_becomes_whole_where_only_timeouts_end_collectives() -> None:
+    """It runs along for longer than a collective may take, and none of them takes that long."""
+    world = World(
+        0, groups=3, steps=8, climate=HEAVY, faults=Faults(), triggers=A_RETURN, runs_along=True
+    )
+    world.aborts_on_notice = False
+    outcome = world.run()
+    assert outcome.verdict == "ok", str(outcome)
+    assert len(world.lighthouse.rounds_opened()) == 1
 
 
 def test_nothing_goes_on_from_a_partial_member_when_the_last_whole_one_dies() -> None:

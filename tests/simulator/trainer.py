@@ -116,16 +116,23 @@ class Trainer(Party):
     def _collect(
         self, quorum: Quorum, kind: str, value: object, done: Callable[[Outcome], None]
     ) -> None:
-        """Its thread sees the end once it runs."""
+        """Issue a collective. Its thread sees the end once it runs."""
+        has_ended = False
 
         def ended(values: Outcome) -> None:
+            nonlocal has_ended
+            has_ended = True
             if self.is_alive and self._world.now < self.frozen_until:
                 self._world.at(self.frozen_until, lambda: ended(values))
             elif self.is_alive:
                 done(values)
 
+        def time_out() -> None:
+            if not has_ended:
+                done(None)
+
         if not self.replica.config.aborts_on_notice:
-            self._world.after(COLLECTIVE_TIMEOUT_S, lambda: done(None))
+            self._world.after(COLLECTIVE_TIMEOUT_S, time_out)
         self._world.joined(self, quorum)
         collectives = self._world.collectives_of(self.rank)
         meeting = (quorum.id, quorum.store)
