@@ -57,7 +57,7 @@ from everstep.core.types import QuorumId
 from everstep.net.peer_auth import Badge, Call, complete
 from everstep.recovery import Arrival, HttpTransport, Meeting, Peer, Place, Snapshot, Transfer
 from everstep.recovery.http_fetch import PURPOSE
-from everstep.recovery.http_transport import suit_one_host
+from everstep.recovery.http_transport import tune_if_same_host
 from everstep.recovery.snapshot import memory_of
 
 if TYPE_CHECKING:
@@ -89,7 +89,9 @@ def donate(mib: int, pipe: Any) -> None:
     state = state_of(mib, 1)
     plain, tuned = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
     threading.Thread(target=_serve_bare, args=(plain, state, lambda _: None), daemon=True).start()
-    threading.Thread(target=_serve_bare, args=(tuned, state, suit_one_host), daemon=True).start()
+    threading.Thread(
+        target=_serve_bare, args=(tuned, state, tune_if_same_host), daemon=True
+    ).start()
     with (
         contextlib.closing(HttpTransport()) as server,
         contextlib.closing(GroupDonor()) as over_group,

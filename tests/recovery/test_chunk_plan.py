@@ -46,10 +46,10 @@ def test_a_donor_is_slow_when_one_that_has_nothing_to_do_would_be_much_sooner() 
     while (work := plan.claim(0, now)) is not None:
         now += 0.01
         plan.landed(0, work.chunks.start, TRUE, now)
-    assert plan.slow_beside(0, now) is None, "it is not slow yet"
-    assert plan.slow_beside(0, now + 2.0) == 1
+    assert plan.find_slow_donor(0, now) is None, "it is not slow yet"
+    assert plan.find_slow_donor(0, now + 2.0) == 1
     plan.give_back(1)
-    assert plan.slow_beside(0, now + 2.0) is None
+    assert plan.find_slow_donor(0, now + 2.0) is None
     assert plan.claim(0, now + 2.0) == Work(range(1), is_check=False)
 
 
@@ -62,8 +62,8 @@ def test_a_donor_that_owes_many_chunks_is_not_slow_for_standing_still_a_moment()
         for chunk in work.chunks:
             now += 0.001
             plan.landed(0, chunk, TRUE, now)
-    assert plan.slow_beside(0, 0.5) is None
-    assert plan.slow_beside(0, 1.5) == 1
+    assert plan.find_slow_donor(0, 0.5) is None
+    assert plan.find_slow_donor(0, 1.5) == 1
 
 
 class _Transfer:
@@ -107,7 +107,7 @@ class _Transfer:
             assert not set(new.chunks) & set(writing), "no two write at once"
             assert len(new.chunks) <= RUN_CHUNKS_MAX
             self.owed[number] = new
-        elif (victim := plan.slow_beside(number, now)) is not None:
+        elif (victim := plan.find_slow_donor(number, now)) is not None:
             if plan.primary == victim:
                 plan.appoint(number)
             plan.give_back(victim)

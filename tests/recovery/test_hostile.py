@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError
 from everstep.recovery import Snapshot
-from everstep.recovery.http_fetch import ID_BYTES, LOOK_S
+from everstep.recovery.http_fetch import ID_BYTES, POLL_S
 from everstep.recovery.manifest import encode
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import (
@@ -146,7 +146,7 @@ def test_a_source_that_never_waits_is_not_asked_in_a_busy_loop() -> None:
     began_at, not_yet = time.monotonic(), answer(b"", status="404 Not Found")
     with saying(*[not_yet] * 50) as url, pytest.raises(RecoveryFailed):
         fetched(url)
-    assert time.monotonic() - began_at > 50 * LOOK_S
+    assert time.monotonic() - began_at > 50 * POLL_S
 
 
 @given(

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from everstep.recovery.http_transport import suit_one_host
+from everstep.recovery.http_transport import tune_if_same_host
 
 CONGESTION_CONTROLS = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
 
@@ -20,7 +20,7 @@ def connected(from_host: str) -> Iterator[tuple[socket.socket, dict[str, object]
         far, _ = listener.accept()
         with far:
             as_made = settings_of(near)
-            suit_one_host(near)
+            tune_if_same_host(near)
             yield near, as_made
 
 

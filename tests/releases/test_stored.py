@@ -124,7 +124,7 @@ def test_a_trainers_position_of_a_newer_release_is_not_taken_for_a_bare_epoch() 
     loader = SharedLoader(es.Manager(), DataLoader(range(8), batch_size=2), seed=0)
     newer = {"epoch": 1, formats.KEY: loader.position()[formats.KEY] + 1}
     with pytest.raises(es.ConfigError, match="a newer release of Everstep wrote it"):
-        loader.go_on(newer)
+        loader.restore_position(newer)
 
 
 def test_the_timeouts_that_both_releases_saved_open() -> None:

@@ -8,8 +8,8 @@
 
 The Accelerator believes that it trains alone, in one process. This module adds what several groups
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
-group takes over. Only the *first* group saves and logs. That is the lowest-ranked of the groups
-that made the last step. Its rank 0 is what accelerate calls the main process.
+group takes over. Only the main process saves and logs. That is rank 0 of the first of the groups
+that made the last step, so another process takes the role when that group dies.
 """
 
 import contextlib
@@ -24,13 +24,18 @@ from typing import Any
 import torch
 
 from everstep.errors import ConfigError
-from everstep.integrations.trainer import SharedLoader, announced_workers, make_manager, put_before
+from everstep.integrations.trainer import (
+    SharedLoader,
+    announced_workers,
+    make_manager,
+    override_methods,
+)
 from everstep.train.ddp import DistributedDataParallel, reducer_of
 from everstep.train.manager import Manager
 from everstep.train.optimizer import Optimizer
 
 # This file in a checkpoint's folder holds the job's step and its position in the data.
-PLACE_FILE = "everstep.json"
+POSITION_FILE = "everstep.json"
 
 log = logging.getLogger("everstep")
 
@@ -60,8 +65,7 @@ def prepare(accelerator: Any, **manager: Any) -> Manager:
 class Accelerated:
     """Replaces the methods of an Accelerator that prepare models and optimizers.
 
-    `put_before` installs each replacement in place of the accelerator's method of the same name.
-    The replacement gets the original method as `own`, followed by the arguments of the call.
+    Each replacement gets the `original` method of its name, followed by the arguments of the call.
     Hugging Face's Trainer has an Accelerator too, so huggingface.py also builds on this.
     """
 
@@ -69,9 +73,8 @@ class Accelerated:
         self.manager = manager
         self._accelerator = accelerator
         # Each trained model has a wrapper that averages its gradients.
-        self._averaged: dict[torch.nn.Module, DistributedDataParallel] = {}
-        # Whether this is the main process, which saves and logs for all groups.
-        self.is_first = False
+        self._wrappers: dict[torch.nn.Module, DistributedDataParallel] = {}
+        self.is_main = False
         # accelerate sees LOCAL_RANK, so it would average gradients and divide the samples among
         # this group's ranks by itself. Make it believe that there is only one process.
         self._states = (importlib.import_module("accelerate").PartialState(), accelerator.state)
@@ -79,21 +82,21 @@ class Accelerated:
             # This is accelerate's `DistributedType.NO`.
             state.distributed_type = type(state.distributed_type)("NO")
             state.num_processes = 1
-        put_before(accelerator, self.prepare_model, self.prepare_optimizer, self.no_sync)
+        override_methods(accelerator, self.prepare_model, self.prepare_optimizer, self.no_sync)
         manager.register_state_dict_fn("scaler", self._load_scaler, self._scaler_state)
 
-    def note_first(self, is_first: bool) -> None:
+    def set_main(self, is_main: bool) -> None:
         """Tell accelerate whether this is the main process, the one that saves and logs.
 
         Until the job begins, accelerate treats every group as the main process.
         """
-        self.is_first = is_first
+        self.is_main = is_main
         for state in self._states:
-            state.process_index = state.local_process_index = 0 if is_first else 1
+            state.process_index = state.local_process_index = 0 if is_main else 1
 
     def prepare_model(
         self,
-        own: Callable[..., Any],
+        original: Callable[..., Any],
         model: torch.nn.Module,
         device_placement: bool | None = None,
         evaluation_mode: bool = False,
@@ -102,12 +105,12 @@ class Accelerated:
 
         The wrapper works by hooks on the model, so the script goes on calling the model itself.
         """
-        model = own(model, device_placement, evaluation_mode)
+        model = original(model, device_placement, evaluation_mode)
         is_trained = not evaluation_mode and any(
             parameter.requires_grad for parameter in model.parameters()
         )
-        if is_trained and model not in self._averaged:
-            name = f"model.{len(self._averaged)}"
+        if is_trained and model not in self._wrappers:
+            name = f"model.{len(self._wrappers)}"
             handler = self._accelerator.ddp_handler
             if handler is not None and handler.comm_hook.value != "no":
                 log.warning("comm_hook has no effect: Everstep sends gradients as they are")
@@ -118,17 +121,17 @@ class Accelerated:
             )
             # Let a call of the model count as a call of the wrapper, which the script never sees.
             reducer_of(wrapper).is_wrapper_hidden = True
-            self._averaged[model] = wrapper
+            self._wrappers[model] = wrapper
         return model
 
     def prepare_optimizer(
-        self, own: Callable[..., Any], optimizer: torch.optim.Optimizer, **more: Any
+        self, original: Callable[..., Any], optimizer: torch.optim.Optimizer, **kwargs: Any
     ) -> Any:
         name = f"optimizer.{len(self._accelerator._optimizers)}"
-        return own(Optimizer(self.manager, optimizer, name=name), **more)
+        return original(Optimizer(self.manager, optimizer, name=name), **kwargs)
 
-    def no_sync(self, own: Callable[..., Any], model: Any) -> Any:
-        return self._averaged[model].no_sync() if model in self._averaged else own(model)
+    def no_sync(self, original: Callable[..., Any], model: Any) -> Any:
+        return self._wrappers[model].no_sync() if model in self._wrappers else original(model)
 
     def _scaler_state(self) -> dict[str, Any]:
         return {} if self._accelerator.scaler is None else self._accelerator.scaler.state_dict()
@@ -144,11 +147,11 @@ class _ReplicaGroup(Accelerated):
     def __init__(self, accelerator: Any, manager: Manager) -> None:
         super().__init__(accelerator, manager)
         self._loader: _TrainingLoader | None = None
-        # The script's call of `init_trackers`, deferred until this group is the first.
+        # The script's call of `init_trackers`, deferred until this is the main process.
         self._open_trackers: Callable[[], object] | None = None
         # This is the number of processes that train when all groups are there.
         self._set_num_processes(announced_workers(manager))
-        put_before(
+        override_methods(
             accelerator,
             self.prepare_data_loader,
             self.save_state,
@@ -157,9 +160,9 @@ class _ReplicaGroup(Accelerated):
             self.init_trackers,
             self.end_training,
         )
-        accelerator.register_load_state_pre_hook(self._load_place)
+        accelerator.register_load_state_pre_hook(self._load_position)
         manager.register_state_dict_fn(
-            "saves", self._load_saves, lambda: {"saves": self._project.iteration}
+            "saves", self._load_save_count, lambda: {"saves": self._project.iteration}
         )
 
     @property
@@ -167,7 +170,7 @@ class _ReplicaGroup(Accelerated):
         """accelerate's project configuration. Its `iteration` counts the saved checkpoints."""
         return self._accelerator.project_configuration
 
-    def _load_saves(self, state: dict[str, Any]) -> None:
+    def _load_save_count(self, state: dict[str, Any]) -> None:
         self._project.iteration = state["saves"]
 
     def _set_num_processes(self, count: int) -> None:
@@ -179,10 +182,10 @@ class _ReplicaGroup(Accelerated):
         for state in self._states:
             state.num_processes = count
 
-    def look_who_is_first(self, *_: object) -> None:
+    def update_main(self, *_: object) -> None:
         """Ask the Manager whether this is the main process, and if so open deferred trackers."""
-        self.note_first(bool(self.manager.is_main))
-        if self.is_first and self._open_trackers is not None:
+        self.set_main(bool(self.manager.is_main))
+        if self.is_main and self._open_trackers is not None:
             open_trackers = self._open_trackers
             self._open_trackers = None
             open_trackers()
@@ -190,12 +193,12 @@ class _ReplicaGroup(Accelerated):
     # ---- replacements of the accelerator's methods
 
     def prepare_optimizer(
-        self, own: Callable[..., Any], optimizer: torch.optim.Optimizer, **more: Any
+        self, original: Callable[..., Any], optimizer: torch.optim.Optimizer, **kwargs: Any
     ) -> Any:
-        optimizer.register_step_post_hook(self.look_who_is_first)
-        return super().prepare_optimizer(own, optimizer, **more)
+        optimizer.register_step_post_hook(self.update_main)
+        return super().prepare_optimizer(original, optimizer, **kwargs)
 
-    def prepare_data_loader(self, own: Callable[..., Any], loader: Any, **more: Any) -> Any:
+    def prepare_data_loader(self, original: Callable[..., Any], loader: Any, **kwargs: Any) -> Any:
         """Divide the first loader's samples among the groups. Later loaders are not divided."""
         if self._loader is None:
             self._loader = _TrainingLoader(self, self._accelerator, loader)
@@ -203,62 +206,60 @@ class _ReplicaGroup(Accelerated):
         processes = self._accelerator.num_processes
         self._set_num_processes(1)
         try:
-            return own(loader, **more)
+            return original(loader, **kwargs)
         finally:
             self._set_num_processes(processes)
 
-    def save_state(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
+    def save_state(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """In the main process, save a checkpoint and return its folder. Elsewhere return None."""
-        if not self.is_first:
-            # Count the checkpoint anyway, so the numbering goes on if this group becomes first.
+        if not self.is_main:
+            # Count the checkpoint anyway, so the numbering goes on if this process becomes main.
             self._project.iteration += 1
             return None
         assert self._loader is not None
         with self.manager.section("checkpoint"):
-            folder = own(*args, **more)
-            place = self.manager.state_dict() | {
+            folder = original(*args, **kwargs)
+            position = self.manager.state_dict() | {
                 "samples": self._loader.position(),
                 "saves": self._project.iteration,
             }
-            Path(folder, PLACE_FILE).write_text(json.dumps(place))
+            Path(folder, POSITION_FILE).write_text(json.dumps(position))
         return folder
 
-    def _load_place(self, _: object, folder: str) -> None:
+    def _load_position(self, _: object, folder: str) -> None:
         """Restore the job's step and its position in the data, if the checkpoint has them."""
-        file = Path(folder, PLACE_FILE)
+        file = Path(folder, POSITION_FILE)
         if file.exists():
             assert self._loader is not None
-            place = json.loads(file.read_text())
-            self.manager.load_state_dict(place)
-            self._project.iteration = place.get("saves", self._project.iteration)
-            self._loader.go_on(place["samples"])
+            position = json.loads(file.read_text())
+            self.manager.load_state_dict(position)
+            self._project.iteration = position.get("saves", self._project.iteration)
+            self._loader.restore_position(position["samples"])
 
-    def skip_first_batches(self, own: Callable[..., Any], loader: Any, num_batches: int = 0) -> Any:
+    def skip_first_batches(
+        self, original: Callable[..., Any], loader: Any, num_batches: int = 0
+    ) -> Any:
         """Skip no training batches, since that loader already resumes at the saved position."""
-        return loader if loader is self._loader else own(loader, num_batches)
+        return loader if loader is self._loader else original(loader, num_batches)
 
     def split_between_processes(self, _: object, inputs: Any, **__: Any) -> Any:
         """Give every process all inputs, since nobody would gather the results of the parts."""
         return contextlib.nullcontext(inputs)
 
-    def init_trackers(self, own: Callable[..., Any], *args: Any, **more: Any) -> None:
-        """Open the trackers as soon as this group is the first, which may be now or never."""
-        self._open_trackers = functools.partial(own, *args, **more)
-        if self.is_first:
-            self.look_who_is_first()
+    def init_trackers(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """Open the trackers as soon as this is the main process, which may be now or never."""
+        self._open_trackers = functools.partial(original, *args, **kwargs)
+        if self.is_main:
+            self.update_main()
 
-    def end_training(self, own: Callable[[], Any]) -> None:
+    def end_training(self, original: Callable[[], Any]) -> None:
         """End the job like the exit from `with manager:`, so that a restarted group ends too."""
-        own()
+        original()
         self.manager.__exit__(None, None, None)
 
 
 class _TrainingLoader(SharedLoader):
-    """The training data, as `accelerator.prepare(...)` returns it to the script.
-
-    The base class provides `_sampler`, which picks this group's samples, and `_batches`, a copy of
-    the script's DataLoader that uses this sampler.
-    """
+    """The training data, as `accelerator.prepare(...)` returns it to the script."""
 
     # accelerate reads this to drop the samples that pad an epoch's last batch. We never pad.
     remainder = 0
@@ -276,7 +277,7 @@ class _TrainingLoader(SharedLoader):
         if not self._group.manager.is_running:
             self._group.manager.start().leave_with_script()
         for epoch in self._sampler.epochs(count):
-            self._group.look_who_is_first()
+            self._group.update_main()
             self._is_in_epoch = True
             yield epoch
             self._is_in_epoch = False
@@ -297,7 +298,7 @@ class _TrainingLoader(SharedLoader):
             to_device = importlib.import_module("accelerate.utils").send_to_device
         accelerator.gradient_state._add_dataloader(self)
         try:
-            for batch in self._sampler.batches(self._batches):
+            for batch in self._sampler.batches(self._dataloader):
                 self.end_of_dataloader = self.is_at_end
                 yield batch if to_device is None else to_device(batch, accelerator.device)
         finally:

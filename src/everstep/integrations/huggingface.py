@@ -5,8 +5,8 @@
 
 The Trainer believes that it trains alone, in one process. This module adds what several groups
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
-group takes over. Only the *first* group writes checkpoints and logs. That is the lowest-ranked of
-the groups that made the last step.
+group takes over. Only the main process writes checkpoints and logs. That is rank 0 of the first of
+the groups that made the last step, so another process takes the role when that group dies.
 """
 
 import json
@@ -26,9 +26,9 @@ from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.trainer import (
     SharedLoader,
     announced_workers,
-    let_first_write,
     make_manager,
-    put_before,
+    override_methods,
+    write_on_main,
 )
 from everstep.train.checkpoints.storage import RETRY_S, Storage
 from everstep.train.manager import Manager, engine_of
@@ -36,9 +36,9 @@ from everstep.train.manager import Manager, engine_of
 # The Trainer writes this file last, so a checkpoint that has it is complete.
 STATE_FILE = "trainer_state.json"
 # In that file, the position in the data has this key among the "stateful_callbacks".
-SAMPLES = "everstep"
+POSITION_KEY = "everstep"
 # A joiner does not take these fields of the TrainerState over from another group.
-OWN_TO_EACH_GROUP = ("is_local_process_zero", "is_world_process_zero")
+LOCAL_STATE_FIELDS = ("is_local_process_zero", "is_world_process_zero")
 
 
 def prepare(trainer: Any, **manager: Any) -> None:
@@ -74,7 +74,7 @@ def prepare(trainer: Any, **manager: Any) -> None:
 class _ReplicaGroup(Accelerated, Checkpoints):
     """Replaces methods of a Trainer, of its callback handler, and of its Accelerator.
 
-    Each replacement gets the original method as `own`, followed by the arguments of the call.
+    Each replacement gets the `original` method of its name, followed by the arguments of the call.
     """
 
     def __init__(self, trainer: Any, manager: Manager) -> None:
@@ -89,10 +89,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._is_leader = True
         # Whether the trainer's `train()` has returned normally.
         self._is_done = False
-        # This is the trainer's original method, which writes without waiting for other groups.
-        self._save = trainer._save_checkpoint
-        # Each of these methods replaces the method of the same name in the first argument.
-        put_before(
+        # Unlike our replacement, this writes without waiting for other groups.
+        self._original_save_checkpoint = trainer._save_checkpoint
+        override_methods(
             trainer,
             self.train,
             self.get_train_dataloader,
@@ -103,7 +102,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self.evaluation_loop,
             self._save_checkpoint,
         )
-        put_before(
+        override_methods(
             trainer.callback_handler,
             self.on_train_begin,
             self.on_optimizer_step,
@@ -116,7 +115,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     # ---- replacements of the trainer's methods
 
     def train(
-        self, own: Callable[..., Any], resume_from_checkpoint: str | bool | None = None, **more: Any
+        self,
+        original: Callable[..., Any],
+        resume_from_checkpoint: str | bool | None = None,
+        **kwargs: Any,
     ) -> Any:
         """Train as a member of the job, and leave the job afterwards.
 
@@ -130,23 +132,23 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             state = json.loads(Path(resume_from_checkpoint, STATE_FILE).read_text())
             # A checkpoint that was written without Everstep gives only the epoch as its position.
             self._resume_position = state["stateful_callbacks"].get(
-                SAMPLES, {"epoch": state["epoch"]}
+                POSITION_KEY, {"epoch": state["epoch"]}
             )
             self.manager.load_state_dict(
                 {"step": state["global_step"], "batches_committed": state["global_step"]}
             )
         with self.manager:
-            result = own(resume_from_checkpoint or None, **more)
+            result = original(resume_from_checkpoint or None, **kwargs)
             self._is_done = True
             return result
 
-    def get_train_dataloader(self, own: Callable[[], Any]) -> SharedLoader:
+    def get_train_dataloader(self, original: Callable[[], Any]) -> SharedLoader:
         if self._loader is None:
             args = self._trainer.args
             seed = args.seed if args.data_seed is None else args.data_seed
-            self._loader = SharedLoader(self.manager, own(), seed=seed)
+            self._loader = SharedLoader(self.manager, original(), seed=seed)
             if self._resume_position is not None:
-                self._loader.go_on(self._resume_position)
+                self._loader.restore_position(self._resume_position)
         return self._loader
 
     def get_resumed_dataloader(self, _: object, loader: Any, __: int) -> Any:
@@ -154,14 +156,14 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return loader
 
     def set_initial_training_values(
-        self, own: Callable[..., Any], args: Any, loader: SharedLoader
+        self, original: Callable[..., Any], args: Any, loader: SharedLoader
     ) -> tuple[Any, ...]:
         """Return the trainer's plan for the run, with no limit on the length of an epoch.
 
         An epoch ends when its samples are used up. How many steps that takes depends on which
         groups are there.
         """
-        epochs, _, examples, samples, batch_size, _, max_steps = own(args, loader)
+        epochs, _, examples, samples, batch_size, _, max_steps = original(args, loader)
         # Multiply by the number of processes that train when all groups are there.
         batch_size *= announced_workers(self.manager)
         if args.max_steps > 0:
@@ -170,15 +172,15 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return epochs, steps_per_epoch, examples, samples, batch_size, batches_per_epoch, max_steps
 
     def create_scheduler(
-        self, own: Callable[..., Any], num_training_steps: int, optimizer: Any = None
+        self, original: Callable[..., Any], num_training_steps: int, optimizer: Any = None
     ) -> Any:
         """Make the scheduler for Everstep's optimizer, and not for accelerate's wrapper of it.
 
         Everstep's optimizer undoes the scheduler's `step()` after an aborted step.
         """
-        return own(num_training_steps, optimizer or self._trainer.optimizer.optimizer)
+        return original(num_training_steps, optimizer or self._trainer.optimizer.optimizer)
 
-    def get_batch_samples(self, own: Callable[..., Any], *args: Any) -> tuple[list[Any], Any]:
+    def get_batch_samples(self, original: Callable[..., Any], *args: Any) -> tuple[list[Any], Any]:
         """Return the batches of a step, and the number of tokens that its loss is divided by.
 
         With `average_tokens_across_devices`, that number is the average over the groups.
@@ -187,21 +189,21 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             # This group has resumed or joined after the last step, so nothing is left to train.
             self._trainer.control.should_training_stop = True
             return [], None
-        batches, items = own(*args)
-        if items is not None and self._trainer.args.average_tokens_across_devices:
-            items = torch.as_tensor(items, dtype=torch.float32)
+        batches, token_count = original(*args)
+        if token_count is not None and self._trainer.args.average_tokens_across_devices:
+            token_count = torch.as_tensor(token_count, dtype=torch.float32)
             # Suppress the warning that a count was reduced before a group failed. An average count
             # stays valid after such a failure, and users cannot change this code anyway.
             engine_of(self.manager).advice.speaks_of_counts = False
-            self.manager.allreduce(items).wait()
-        return batches, items
+            self.manager.allreduce(token_count).wait()
+        return batches, token_count
 
-    def evaluation_loop(self, own: Callable[..., Any], *args: Any, **more: Any) -> Any:
+    def evaluation_loop(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run the whole evaluation in every group, but return the first group's metrics in all.
 
         Decisions such as early stopping depend on these metrics, and all groups must decide alike.
         """
-        output = own(*args, **more)
+        output = original(*args, **kwargs)
         numbers = {
             name: value
             for name, value in sorted(output.metrics.items())
@@ -209,27 +211,29 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         }
         if self._trainer.is_in_train and numbers:
             # This is a broadcast: the first group runs the only batch, and all get the result.
-            shared = engine_of(self.manager).evaluate(
+            first_values = engine_of(self.manager).evaluate(
                 [None],
                 lambda _: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu"),
                 runs_modules=False,
             )
-            for (name, number), first in zip(numbers.items(), shared.tolist(), strict=True):
-                output.metrics[name] = type(number)(first)
+            for (name, number), first_value in zip(
+                numbers.items(), first_values.tolist(), strict=True
+            ):
+                output.metrics[name] = type(number)(first_value)
         return output
 
-    def _save_checkpoint(self, own: Callable[..., Any], *args: Any, **more: Any) -> None:
+    def _save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Have the first group write the checkpoint, and wait. If it dies, the next one writes."""
         trainer = self._trainer
         state = self._trainer.state
 
         def write() -> None:
-            own(*args, **more)
+            original(*args, **kwargs)
             self.saved_at = time.monotonic()
 
-        let_first_write(self.manager, self._show_who_is_first, write)
+        write_on_main(self.manager, self._set_trainer_main, write)
         # The trainer notes the best checkpoint when it saves, and this process has not saved.
-        if not self.is_first and state.best_global_step:
+        if not self.is_main and state.best_global_step:
             state.best_model_checkpoint = str(
                 Path(trainer.args.output_dir, f"checkpoint-{state.best_global_step}")
             )
@@ -237,7 +241,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
     # ---- replacements of the callback handler's methods
 
-    def on_train_begin(self, own: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
+    def on_train_begin(
+        self, original: Callable[..., Any], args: Any, state: Any, control: Any
+    ) -> Any:
         """Join the job. After `start_step`, a joiner has the state and the step of the others."""
         step_before_join = state.global_step
         self.manager.start_step()
@@ -248,27 +254,27 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._trainer._globalstep_last_logged = state.global_step
         self._trainer._initial_global_step = state.global_step
         self._has_opened_loggers = bool(self.manager.is_main)
-        self._show_who_is_first(self._has_opened_loggers)
-        return own(args, state, control)
+        self._set_trainer_main(self._has_opened_loggers)
+        return original(args, state, control)
 
-    def on_optimizer_step(self, own: Callable[..., Any], *args: Any) -> Any:
+    def on_optimizer_step(self, original: Callable[..., Any], *args: Any) -> Any:
         # The step is still open here if a GradScaler has skipped the optimizer.
         engine_of(self.manager).skip_open_step()
-        return own(*args)
+        return original(*args)
 
-    def on_step_end(self, own: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
+    def on_step_end(self, original: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
         """Correct the trainer's progress, since it counts a step even if that step aborted."""
         assert self._loader is not None
         is_committed = self.manager.current_step() == state.global_step
         state.global_step = self.manager.current_step()
         state.epoch = self._loader.epoch
-        state.stateful_callbacks[SAMPLES] = self._loader.position()
+        state.stateful_callbacks[POSITION_KEY] = self._loader.position()
         state.max_steps = self._max_steps()
         # Heartbeats carry this to the lighthouse, which displays at which step the job will end.
         engine_of(self.manager).presence.last_step = state.max_steps
-        if self.is_first != state.is_world_process_zero:
-            self._show_who_is_first(self.is_first)
-        control = own(args, state, control)
+        if self.is_main != state.is_world_process_zero:
+            self._set_trainer_main(self.is_main)
+        control = original(args, state, control)
         control.should_epoch_stop |= self._loader.is_at_end
         if not is_committed:
             # The step number has not changed, so logging, evaluating and saving were done already.
@@ -276,10 +282,15 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return control
 
     def on_log(
-        self, own: Callable[..., Any], args: Any, state: Any, control: Any, logs: dict[str, Any]
+        self,
+        original: Callable[..., Any],
+        args: Any,
+        state: Any,
+        control: Any,
+        logs: dict[str, Any],
     ) -> Any:
         """Report the loss to the lighthouse, and add the job's metrics to the trainer's logs."""
-        control = own(args, state, control, logs)
+        control = original(args, state, control, logs)
         if "loss" in logs:
             job_metrics = self.manager.metrics(loss=logs["loss"])
             del job_metrics["loss"]
@@ -304,7 +315,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             * max(1, self.manager.num_participants())
             * engine_of(self.manager).announced_ranks
         )
-        samples_left = self._loader.left(args.num_train_epochs)
+        samples_left = self._loader.samples_left(args.num_train_epochs)
         return self.manager.current_step() + math.ceil(samples_left / samples_per_step)
 
     def _open_loggers(self) -> None:
@@ -324,12 +335,12 @@ class _ReplicaGroup(Accelerated, Checkpoints):
                     *event_arguments, model=trainer.model, processing_class=trainer.processing_class
                 )
 
-    def _show_who_is_first(self, is_first: bool) -> None:
+    def _set_trainer_main(self, is_main: bool) -> None:
         """Tell accelerate, the trainer and its callbacks whether this is the main process."""
-        self.note_first(is_first)
-        self._trainer.state.is_world_process_zero = is_first
-        self._trainer.state.is_local_process_zero = is_first
-        if is_first and not self._has_opened_loggers:
+        self.set_main(is_main)
+        self._trainer.state.is_world_process_zero = is_main
+        self._trainer.state.is_local_process_zero = is_main
+        if is_main and not self._has_opened_loggers:
             self._open_loggers()
 
     # ---- what a joiner takes over, besides the model, the optimizer and the sampler
@@ -339,7 +350,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state = {
             name: value
             for name, value in vars(trainer.state).items()
-            if name not in OWN_TO_EACH_GROUP
+            if name not in LOCAL_STATE_FIELDS
         }
         callbacks = [callback.state()["attributes"] for callback in self._stateful_callbacks()]
         return {"state": json.dumps(state), "callbacks": json.dumps(callbacks)}
@@ -364,7 +375,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._is_leader = rank == 0
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:  # noqa: ARG002
-        self.is_first = is_first and self._is_leader
+        self.is_main = is_first and self._is_leader
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
@@ -375,10 +386,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self._trainer.args.save_strategy != "no"
             and self._trainer.state.global_step > self._saved_step
         )
-        if state is not None and self.is_first and is_wanted and not self._is_done:
+        if state is not None and self.is_main and is_wanted and not self._is_done:
             # As a side effect, `state()` rewinds the scheduler to the last committed step.
             state()
-            self._save(self._trainer.model, None)
+            self._original_save_checkpoint(self._trainer.model, None)
 
 
 def _newest_checkpoint(folder: str) -> str | None:

@@ -1,7 +1,7 @@
 """Offers the names of `nvidia_resiliency_ext.inprocess`, so that a script changes only its import.
 
 `Wrapper` is implemented with `es.restartable`. A hook is any callable that takes the `State`.
-In this file an *attempt* is one call of the wrapped function, which NVIDIA calls an iteration.
+An `Attempt` describes one call of the wrapped function, which NVIDIA calls an iteration.
 docs/from-torchrun-and-nvidia.md says how each of NVIDIA's arguments is handled.
 """
 
@@ -25,7 +25,7 @@ __all__ = ["CallWrapper", "Compose", "FrozenState", "Mode", "State", "Wrapper"]
 
 _log = logging.getLogger("everstep.restartable")
 # These arguments tune the inner workings of NVIDIA's Wrapper. Ours accepts and ignores them.
-_NEEDLESS = frozenset(
+_IGNORED_ARGUMENTS = frozenset(
     {
         "store_factory",
         "store_kwargs",
@@ -52,7 +52,7 @@ class Mode(enum.Enum):
 
 @dataclasses.dataclass(frozen=True)
 class State:
-    """Describes this rank in the current attempt. Every hook gets it as its argument."""
+    """Describes this rank in the current call. Every hook gets it as its argument."""
 
     rank: int
     world_size: int
@@ -74,7 +74,7 @@ FrozenState = State
 
 
 class CallWrapper:
-    """Gives the wrapped function access to its current attempt.
+    """Gives the wrapped function access to its current call.
 
     It is passed for each argument that is annotated with this class, or with
     `Optional[CallWrapper]`.
@@ -127,7 +127,7 @@ class Wrapper:
         enabled: bool = True,
         **needless: object,
     ) -> None:
-        if unknown := sorted(needless.keys() - _NEEDLESS):
+        if unknown := sorted(needless.keys() - _IGNORED_ARGUMENTS):
             raise TypeError(f"Wrapper has no argument {', '.join(unknown)}")
         if needless:
             _log.info("Wrapper: %s mean nothing here", ", ".join(sorted(needless)))
@@ -138,11 +138,11 @@ class Wrapper:
             hang_timeout_s=soft_timeout.total_seconds(),
             end_timeout_s=(hard_timeout - soft_timeout).total_seconds(),
             join_timeout_s=barrier_timeout.total_seconds(),
-            initialize=_hook(initialize),
-            abort=_hook(abort),
-            finalize=_hook(finalize),
-            health_check=_hook(health_check),
-            completion=_hook(completion),
+            initialize=_adapt_hook(initialize),
+            abort=_adapt_hook(abort),
+            finalize=_adapt_hook(finalize),
+            health_check=_adapt_hook(health_check),
+            completion=_adapt_hook(completion),
             rank_assignment=rank_assignment,
         )
 
@@ -151,29 +151,31 @@ class Wrapper:
             return function
         hints = typing.get_type_hints(function).items()
         # The function expects a CallWrapper in the arguments with these names.
-        names = [name for name, kind in hints if CallWrapper in (kind, *typing.get_args(kind))]
-        # This holds the latest attempt for the `terminate` hook. It is empty before the first.
-        latest: list[Attempt] = []
+        wrapper_arguments = [
+            name for name, kind in hints if CallWrapper in (kind, *typing.get_args(kind))
+        ]
+        # The `terminate` hook needs this. It is empty before the first call.
+        latest_attempt: list[Attempt] = []
 
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            def once(attempt: Attempt) -> Any:
-                latest[:] = [attempt]
+            def run_once(attempt: Attempt) -> Any:
+                latest_attempt[:] = [attempt]
                 bound = inspect.signature(function).bind_partial(*args, **kwargs)
-                bound.arguments |= {name: CallWrapper(attempt) for name in names}
+                bound.arguments |= {name: CallWrapper(attempt) for name in wrapper_arguments}
                 return function(*bound.args, **bound.kwargs)
 
             try:
-                return self._restartable(once)()
+                return self._restartable(run_once)()
             except BaseException:
-                if latest:
-                    _hook(self._terminate)(latest[0])
+                if latest_attempt:
+                    _adapt_hook(self._terminate)(latest_attempt[0])
                 raise
 
         return call
 
 
-def _hook(function: Callable[[State], Any] | None) -> Callable[[Attempt], object]:
+def _adapt_hook(function: Callable[[State], Any] | None) -> Callable[[Attempt], object]:
     """Turn a hook that takes NVIDIA's State into one that takes our Attempt."""
 
     def call(attempt: Attempt) -> None:
@@ -195,7 +197,7 @@ def _hook(function: Callable[[State], Any] | None) -> Callable[[Attempt], object
 class _Hook:
     """A hook that accepts any arguments and does nothing.
 
-    It also replaces each NVIDIA hook whose work Everstep does in every attempt anyway.
+    It also replaces each NVIDIA hook whose work Everstep does in every call anyway.
     """
 
     def __init__(self, *_: object, **__: object) -> None:
@@ -206,7 +208,7 @@ class _Hook:
 
 
 class _RetryController(_Hook):
-    """Ends the restarts after too many attempts, or when too few ranks are left."""
+    """Ends the restarts after too many calls, or when too few ranks are left."""
 
     def __init__(
         self,
@@ -265,7 +267,7 @@ class _ThreadedFinalize(_Hook):
         return state
 
 
-def _first(count: Callable[[int], int]) -> Callable[[Sequence[int]], Sequence[int]]:
+def _keep_first(count: Callable[[int], int]) -> Callable[[Sequence[int]], Sequence[int]]:
     """Return a rank assignment that keeps the first `count(n)` of n ranks active."""
     return lambda ranks: ranks[: count(len(ranks))]
 
@@ -275,7 +277,7 @@ def _max_active_world_size(
 ) -> Callable[[Sequence[int]], Sequence[int]]:
     """Keep at most so many ranks active. `most` is the argument's name in Everstep 0.2.0."""
     limit = most if max_active_world_size is None else max_active_world_size
-    return _first(lambda count: count if limit is None else min(count, limit))
+    return _keep_first(lambda count: count if limit is None else min(count, limit))
 
 
 class _Hooks(SimpleNamespace):
@@ -295,5 +297,7 @@ rank_assignment = SimpleNamespace(
     ActivateAllRanks=_Hook,
     ShiftRanks=_Hook,
     MaxActiveWorldSize=_max_active_world_size,
-    ActiveWorldSizeDivisibleBy=lambda divisor=1: _first(lambda count: count // divisor * divisor),
+    ActiveWorldSizeDivisibleBy=lambda divisor=1: _keep_first(
+        lambda count: count // divisor * divisor
+    ),
 )

@@ -27,7 +27,7 @@ import torch
 from everstep.core.commands import everstep_command
 from everstep.engine.live_state import Checkpoints
 from everstep.errors import ConfigError
-from everstep.integrations.trainer import SharedLoader, is_position, let_first_write, make_manager
+from everstep.integrations.trainer import SharedLoader, is_position, make_manager, write_on_main
 from everstep.monitor.client import RankMonitorClient
 from everstep.settings.worker_environment import Grouping, grouping, local_rank
 from everstep.train.ddp import DistributedDataParallel, reducer_of
@@ -79,7 +79,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         super().__init__()
         self.parallel_devices: list[torch.device] = []  # the Trainer fills it
         self._seed = seed
-        self._arguments = manager
+        self._manager_arguments = manager
         self._manager: Manager | None = None
         self._trainer: Any = None
         self._module: DistributedDataParallel | None = None
@@ -89,18 +89,18 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._has_joined = False
         # Whether this process is rank 0 of its replica group.
         self._is_leader = True
-        self._sigterm: Any = None  # Everstep's handler
+        self._sigterm_handler: Any = None  # Everstep's handler
         self._error: BaseException | None = None
 
     @property
     def root_device(self) -> torch.device:
         """This process's device. LOCAL_RANK selects it, even if the Trainer has fewer `devices`."""
         devices = self.parallel_devices
-        place = local_rank()
-        if place < len(devices):
-            return devices[place]
-        if devices[0].type == "cuda" and place < torch.cuda.device_count():
-            return torch.device("cuda", place)
+        device_index = local_rank()
+        if device_index < len(devices):
+            return devices[device_index]
+        if devices[0].type == "cuda" and device_index < torch.cuda.device_count():
+            return torch.device("cuda", device_index)
         return devices[0]
 
     @property
@@ -111,19 +111,19 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         """
         return bool(self.global_rank == 0)
 
-    def _note_first(self, is_first: bool) -> None:
+    def _set_main(self, is_main: bool) -> None:
         """Tell Lightning whether this process writes and logs: it is global rank 0, or else 1.
 
         A process that loses this role flushes its loggers. One that gains it continues the logs.
         """
-        has_changed = self._has_joined and is_first != self.is_global_zero
-        if has_changed and not is_first:
+        has_changed = self._has_joined and is_main != self.is_global_zero
+        if has_changed and not is_main:
             # Flush the loggers now, since Lightning allows that only on global rank 0.
             for logger in self._trainer.loggers:
                 logger.save()
-        self.global_rank = 0 if is_first else 1
+        self.global_rank = 0 if is_main else 1
         import_lightning("utilities").rank_zero_only.rank = self.global_rank
-        if has_changed and is_first:
+        if has_changed and is_main:
             for logger in self._trainer.loggers:
                 is_csv = isinstance(logger, import_lightning("loggers").CSVLogger)
                 if is_csv and logger._experiment is None:
@@ -132,15 +132,15 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     # ---- the beginning
 
-    def load_checkpoint(self, *args: Any, **more: Any) -> Any:
-        self._checkpoint = super().load_checkpoint(*args, **more)
+    def load_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
+        self._checkpoint = super().load_checkpoint(*args, **kwargs)
         return self._checkpoint
 
     def setup_environment(self) -> None:
         if self.lightning_module.trainer.state.fn == "fit":
             # It is not yet known which group is the first. If every group acted as global rank 0,
             # each would open a log of its own.
-            self._note_first(False)
+            self._set_main(False)
         super().setup_environment()
 
     def setup(self, trainer: Any) -> None:
@@ -155,7 +155,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
                     "a time would come to each group elsewhere"
                 )
             self._trainer = trainer
-            self._manager = make_manager(self.root_device, self._arguments)
+            self._manager = make_manager(self.root_device, self._manager_arguments)
             self._check_devices(self._manager)
             if "global_step" in self._checkpoint:
                 step = self._checkpoint["global_step"]
@@ -164,7 +164,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             engine_of(self._manager).set_checkpoints(self)
             self._manager.register_state_dict_fn("trainer", self._load_progress, self._progress)
             self._manager.start()
-            self._sigterm = signal.getsignal(signal.SIGTERM)
+            self._sigterm_handler = signal.getsignal(signal.SIGTERM)
         super().setup(trainer)
 
     def _check_devices(self, manager: Manager) -> None:
@@ -210,19 +210,18 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             )
         self._loader = SharedLoader(self._manager, dataloader, seed=self._seed)
         if self._checkpoint:
-            loader_states = self._checkpoint["loops"]["fit_loop"]["state_dict"].get(
-                "combined_loader"
-            )
+            fit_loop_state = self._checkpoint["loops"]["fit_loop"]["state_dict"]
+            loader_states = fit_loop_state.get("combined_loader")
             epochs = self._trainer.fit_loop.epoch_progress.current.processed
             has_position = bool(loader_states) and is_position(loader_states[0])
-            self._loader.go_on(loader_states[0] if has_position else {"epoch": epochs})
+            self._loader.restore_position(loader_states[0] if has_position else {"epoch": epochs})
             self._checkpoint = {}
-        if callable(self._sigterm):
+        if callable(self._sigterm_handler):
             # Put Everstep's handler back. Lightning's would end each group after a different step.
-            signal.signal(signal.SIGTERM, self._sigterm)
+            signal.signal(signal.SIGTERM, self._sigterm_handler)
         self._manager.start_step()
         self._has_joined = True
-        self._note_first(bool(self._manager.is_main))
+        self._set_main(bool(self._manager.is_main))
         if self.is_global_zero and self._trainer.progress_bar_callback is not None:
             self._trainer.progress_bar_callback.enable()
         return self._loader
@@ -230,18 +229,18 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     # ---- steps
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:  # noqa: ARG002
-        self._note_end_of_epoch()
+        self._update_epoch_length()
 
-    def training_step(self, *args: Any, **more: Any) -> Any:
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step, and report its loss to the lighthouse when the Trainer logs."""
         assert self._manager is not None
         assert self._module is not None
         # Synchronise the module's buffers between the groups, as DDP does before a forward pass.
-        with self._accumulating():
+        with self._no_sync_if_accumulating():
             reducer_of(self._module).before_wrapper_is_called()
         # `max_steps` is -1 if the run is limited by epochs instead.
         engine_of(self._manager).presence.last_step = max(0, self._trainer.max_steps)
-        output = super().training_step(*args, **more)
+        output = super().training_step(*args, **kwargs)
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if loss is not None and self._manager.current_step() % self._trainer.log_every_n_steps == 0:
             job_metrics = self._manager.metrics(loss=loss)
@@ -252,47 +251,46 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
                     logger.log_metrics(job_metrics, self._manager.current_step())
         return output
 
-    def validation_step(self, *args: Any, **more: Any) -> Any:
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
         """Validate with the first group's buffers, as under Lightning's own DDP strategy."""
         if self._module is not None and self._trainer.state.fn == "fit":
             reducer_of(self._module).before_wrapper_is_called()
-        return super().validation_step(*args, **more)
+        return super().validation_step(*args, **kwargs)
 
-    def backward(self, *args: Any, **more: Any) -> Any:
-        with self._accumulating():
-            return super().backward(*args, **more)
+    def backward(self, *args: Any, **kwargs: Any) -> Any:
+        with self._no_sync_if_accumulating():
+            return super().backward(*args, **kwargs)
 
-    def _accumulating(self) -> contextlib.AbstractContextManager[None]:
-        """Return `no_sync()` if more batches follow in this step."""
+    def _no_sync_if_accumulating(self) -> contextlib.AbstractContextManager[None]:
         assert self._module is not None
         accumulates = self._trainer.fit_loop._should_accumulate()
         return self._module.no_sync() if accumulates else contextlib.nullcontext()
 
-    def optimizer_step(self, *args: Any, **more: Any) -> Any:
+    def optimizer_step(self, *args: Any, **kwargs: Any) -> Any:
         """Step, and correct the Trainer's counters, since it counts aborted steps too."""
         assert self._manager is not None
-        result = super().optimizer_step(*args, **more)
+        result = super().optimizer_step(*args, **kwargs)
         # The step is still open here if a GradScaler has skipped the optimizer.
         engine_of(self._manager).skip_open_step()
         step = self._manager.current_step()
         loop = self._trainer.fit_loop.epoch_loop
         if self.lightning_module.automatic_optimization:
-            counted = loop.automatic_optimization.optim_progress.optimizer.step
+            step_counter = loop.automatic_optimization.optim_progress.optimizer.step
             # The loggers number their entries by this counter.
             loop._batches_that_stepped = step - 1
         else:
-            counted = loop.manual_optimization.optim_step_progress
-        counted.total.ready = step
+            step_counter = loop.manual_optimization.optim_step_progress
+        step_counter.total.ready = step
         # The Trainer adds one to `completed` after this call.
-        counted.total.completed = step - 1
+        step_counter.total.completed = step - 1
         if loop.batch_progress.current.ready % self._trainer.accumulate_grad_batches:
             # This step ended the epoch with fewer batches than `accumulate_grad_batches`. If a
             # group died during the step, more batches follow. They must not add to its gradients.
             self.lightning_module.zero_grad()
-        self._note_end_of_epoch()
+        self._update_epoch_length()
         return result
 
-    def _note_end_of_epoch(self) -> None:
+    def _update_epoch_length(self) -> None:
         """Tell the Trainer's loop how many batches are left, and whether this one is the last.
 
         An epoch ends when its samples are used up. How many batches that takes depends on which
@@ -302,9 +300,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         trainer = self._trainer
         loop = self._trainer.fit_loop
         progress = loop.epoch_loop.batch_progress
-        if _is_whole(trainer.limit_train_batches):
+        if _is_whole_epoch(trainer.limit_train_batches):
             loop.max_batches = progress.current.ready + self._loader.batches_left
-            if _is_whole(trainer.val_check_interval):
+            if _is_whole_epoch(trainer.val_check_interval):
                 # With this value, Lightning validates after the last batch of the epoch.
                 trainer.val_check_batch = math.inf
         progress.is_last_batch = (
@@ -338,14 +336,14 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             return self.reduce_boolean_decision(obj)
         return super().broadcast(obj, src)
 
-    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **more: Any) -> None:
+    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Have the first group write the checkpoint, and wait. If it dies, the next one writes."""
         manager = self._manager
         write = super().save_checkpoint
         if manager is None or not self._has_joined:
-            write(checkpoint, *args, **more)
+            write(checkpoint, *args, **kwargs)
             return
-        let_first_write(manager, self._note_first, lambda: write(checkpoint, *args, **more))
+        write_on_main(manager, self._set_main, lambda: write(checkpoint, *args, **kwargs))
         # This call notes the time of the checkpoint, so that the lighthouse can show its age.
         manager.state_dict()
 
@@ -384,7 +382,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._is_leader = rank == 0
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:  # noqa: ARG002
-        self._note_first(is_first and self._is_leader)
+        self._set_main(is_first and self._is_leader)
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
@@ -418,9 +416,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         super().teardown()
 
 
-def _is_whole(part: Any) -> bool:
+def _is_whole_epoch(setting: Any) -> bool:
     """Return whether a Trainer's setting means the whole epoch. 1.0 does, but 1 means one batch."""
-    return isinstance(part, float) and part == 1.0
+    return isinstance(setting, float) and setting == 1.0
 
 
 class _SharedCsv(_ExperimentWriter):  # type: ignore[misc]  # untyped base
@@ -451,38 +449,38 @@ class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
     def __init__(
         self, calculate_timeouts: bool = True, *, client: RankMonitorClient | None = None, **_: Any
     ) -> None:
-        self._calculates = calculate_timeouts
+        self._calculates_timeouts = calculate_timeouts
         self._client = RankMonitorClient() if client is None else client
-        # These are the names of the sections that are open now.
-        self._open: list[str] = []
-        # This is the Trainer's original `save_checkpoint`, while ours replaces it.
-        self._trainer_save: Any = None
+        self._open_sections: list[str] = []
+        self._original_save_checkpoint: Any = None
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:  # noqa: ARG002
         if stage != "fit":
             return
         self._client.init_workload_monitoring()
-        self._start(SETUP)
+        self._start_section(SETUP)
         # Lightning has a hook before a checkpoint is written, but none after. So wrap the method.
-        self._trainer_save = trainer.save_checkpoint
-        trainer.save_checkpoint = functools.partial(self._save, self._trainer_save)
+        self._original_save_checkpoint = trainer.save_checkpoint
+        trainer.save_checkpoint = functools.partial(
+            self._save_in_section, self._original_save_checkpoint
+        )
 
     def on_train_batch_start(self, *_: Any, **__: Any) -> None:
-        self._end(SETUP)
-        self._start(STEP)
+        self._end_section(SETUP)
+        self._start_section(STEP)
 
     def on_train_batch_end(self, *_: Any, **__: Any) -> None:
-        self._end(STEP)
-        self._beat()
+        self._end_section(STEP)
+        self._send_heartbeat()
 
     def on_validation_start(self, *_: Any, **__: Any) -> None:
-        self._start(VALIDATION)
+        self._start_section(VALIDATION)
 
     def on_validation_batch_end(self, *_: Any, **__: Any) -> None:
-        self._beat()
+        self._send_heartbeat()
 
     def on_validation_end(self, *_: Any, **__: Any) -> None:
-        self._end(VALIDATION)
+        self._end_section(VALIDATION)
 
     def on_exception(
         self,
@@ -497,39 +495,39 @@ class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
             self._finish(trainer)
 
     def state_dict(self) -> dict[str, Any]:
-        return self._client.state_dict() if self._calculates else {}
+        return self._client.state_dict() if self._calculates_timeouts else {}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        if self._calculates and state_dict:
+        if self._calculates_timeouts and state_dict:
             self._client.load_state_dict(state_dict)
 
     # ---- sections, which exist only within `fit`
 
-    def _save(self, save: Any, *args: Any, **kwargs: Any) -> Any:
-        self._start(CHECKPOINT)
+    def _save_in_section(self, save: Any, *args: Any, **kwargs: Any) -> Any:
+        self._start_section(CHECKPOINT)
         try:
             return save(*args, **kwargs)
         finally:
-            self._end(CHECKPOINT)
+            self._end_section(CHECKPOINT)
 
-    def _start(self, name: str) -> None:
-        if self._client.is_initialized and name not in self._open:
-            self._open.append(name)
+    def _start_section(self, name: str) -> None:
+        if self._client.is_initialized and name not in self._open_sections:
+            self._open_sections.append(name)
             self._client.start_section(name)
 
-    def _end(self, name: str) -> None:
-        if name in self._open:
-            self._open.remove(name)
+    def _end_section(self, name: str) -> None:
+        if name in self._open_sections:
+            self._open_sections.remove(name)
             self._client.end_section(name)
 
-    def _beat(self) -> None:
+    def _send_heartbeat(self) -> None:
         if self._client.is_initialized:
             self._client.send_heartbeat()
 
     def _finish(self, trainer: Any) -> None:
         """Stop watching. This may be called twice, since `teardown` follows an exception."""
-        if self._trainer_save is not None:
-            trainer.save_checkpoint = self._trainer_save
-            self._trainer_save = None
-        self._open.clear()
+        if self._original_save_checkpoint is not None:
+            trainer.save_checkpoint = self._original_save_checkpoint
+            self._original_save_checkpoint = None
+        self._open_sections.clear()
         self._client.shutdown_workload_monitoring()

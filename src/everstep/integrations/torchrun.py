@@ -63,9 +63,9 @@ ROLE_INFO = "torchelastic/role_info/"
 ASSIGNED_RANKS = "torchelastic/assigned_ranks/"
 
 # How long a newly connected handler waits for a possible message that the rendezvous is closed.
-CLOSED_NEWS_S = 0.2
+CLOSED_NOTICE_TIMEOUT_S = 0.2
 # After the round's store has failed, how long a node waits for a message that the round is over.
-ROUND_OVER_NEWS_S = 1.0
+ROUND_OVER_NOTICE_TIMEOUT_S = 1.0
 # How long it may take to connect to the round's store.
 STORE_CONNECT_TIMEOUT = datetime.timedelta(seconds=10)
 # How long an operation of that store may take. This is torch's default.
@@ -124,8 +124,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
         )
         self._client = NodeClient(self.target, self.conf.group, self.spec)
         self._is_started = False
-        # This is what `shutdown` has returned, or None before its first call.
-        self._closed: bool | None = None
+        # This is None until `shutdown` is called.
+        self._shutdown_result: bool | None = None
         # Whether the job ended while this node was still waiting as a spare.
         self._was_spare = False
         # This is the round's store, if this agent hosts it.
@@ -151,9 +151,11 @@ class EverstepRendezvousHandler(RendezvousHandler):
             store = AgentStore(self._client, info)
         except EverstepError as error:
             self._was_spare = isinstance(error, RendezvousEnded) and error.was_spare
-            raise _as_torch(error) from error
+            raise _as_torch_error(error) from error
         except DistError:
-            if self._client.wait_changed(lambda client: not client.is_in(info), ROUND_OVER_NEWS_S):
+            if self._client.wait_changed(
+                lambda client: not client.is_in(info), ROUND_OVER_NOTICE_TIMEOUT_S
+            ):
                 # The store's host has died since the round began, so wait for the next round.
                 return self.next_rendezvous()
             raise
@@ -162,10 +164,10 @@ class EverstepRendezvousHandler(RendezvousHandler):
         )
         host, port = host_and_port(info.store)
         if self._shares_store:
-            workers = RendezvousStoreInfo(host, port)
+            workers_store = RendezvousStoreInfo(host, port)
         else:
-            workers = RendezvousStoreInfo.build(info.rank, store, host)
-        return RendezvousInfo(store, info.rank, info.size, workers)
+            workers_store = RendezvousStoreInfo.build(info.rank, store, host)
+        return RendezvousInfo(store, info.rank, info.size, workers_store)
 
     def is_closed(self) -> bool:
         self._connect()
@@ -176,8 +178,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
 
         Raises RendezvousConnectionError unless the lighthouse confirms it within `close_timeout`.
         """
-        is_there = self._connect()
-        if not is_there or not self._client.close("set_closed", self.conf.close_timeout):
+        is_reachable = self._connect()
+        if not is_reachable or not self._client.close("set_closed", self.conf.close_timeout):
             raise RendezvousConnectionError(
                 f"the lighthouse at {self.target.url} cannot be reached"
             )
@@ -195,11 +197,11 @@ class EverstepRendezvousHandler(RendezvousHandler):
                 return 0
             return max(self._client.waiting, int(self._client.needs_new_round))
         except EverstepError as error:
-            raise _as_torch(error) from error
+            raise _as_torch_error(error) from error
 
     def shutdown(self) -> bool:
         """Close the rendezvous for all and leave it. Return whether the others could be told."""
-        closed = self._shut_down()
+        closed = self._shut_down_once()
         if self._was_spare and isinstance(sys.exc_info()[1], AttributeError):
             # torch's agent treats RendezvousGracefulExitError as success, and returns None. Its
             # launcher then calls `is_failed()` on that None, which raises AttributeError (torch
@@ -208,19 +210,19 @@ class EverstepRendezvousHandler(RendezvousHandler):
             raise SystemExit(0)
         return closed
 
-    def _shut_down(self) -> bool:
-        if self._closed is not None:
-            return self._closed
+    def _shut_down_once(self) -> bool:
+        if self._shutdown_result is not None:
+            return self._shutdown_result
         try:
             self.set_closed()
-            self._closed = True
+            self._shutdown_result = True
         except RendezvousError as error:
             log.warning("rendezvous not closed reason=%s", error)
-            self._closed = False
+            self._shutdown_result = False
         finally:
             self._client.shutdown("shut down")
             self._server = None
-        return self._closed
+        return self._shutdown_result
 
     def _connect(self) -> bool:
         """Return whether the lighthouse can be reached.
@@ -231,7 +233,9 @@ class EverstepRendezvousHandler(RendezvousHandler):
             self._start()
             self._client.wait_changed(lambda client: client.is_open, self.conf.close_timeout)
             # If the rendezvous is closed, the lighthouse says so right after it accepts this node.
-            self._client.wait_changed(lambda client: client.closed is not None, CLOSED_NEWS_S)
+            self._client.wait_changed(
+                lambda client: client.closed is not None, CLOSED_NOTICE_TIMEOUT_S
+            )
         return self._client.is_open
 
     def _start(self) -> None:
@@ -254,7 +258,7 @@ class EverstepRendezvousHandler(RendezvousHandler):
         return joined((host, self._server.port))
 
 
-def _as_torch(error: EverstepError) -> Exception:
+def _as_torch_error(error: EverstepError) -> Exception:
     """Return the exception that torch's agent expects in place of this one of Everstep's."""
     match error:
         case RendezvousEnded(was_spare=True):
@@ -291,68 +295,74 @@ class AgentStore(TCPStore):
         self._info = info
 
     def set(self, key: str, value: str | bytes) -> None:
-        self._do(super().set, key, value, about=(key,))
+        self._run(super().set, key, value, key_names=(key,))
 
     def multi_set(self, keys: Sequence[str], values: Sequence[str | bytes]) -> None:
         multi_set = super().multi_set  # type: ignore[misc]  # torch's stubs lack it
-        self._do(multi_set, keys, values, about=keys)
+        self._run(multi_set, keys, values, key_names=keys)
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
         # In a round that is over, pretend that every node has one worker.
-        made_up = [
+        placeholders = [
             json.dumps({"role": "", "rank": rank, "local_world_size": 1}).encode()
             for rank, _ in enumerate(keys)
         ]
-        found: list[bytes] = self._do(
-            super().multi_get, keys, about=keys, waits=True, instead=made_up
+        found: list[bytes] = self._run(
+            super().multi_get, keys, key_names=keys, wait_for_keys=True, fallback=placeholders
         )
         return found
 
     def get(self, key: str) -> bytes:
         # In a round that is over, pretend that this node has rank 0 of 1, overall and in its role.
-        found: bytes = self._do(super().get, key, about=(key,), waits=True, instead=b"[0, 1, 0, 1]")
+        found: bytes = self._run(
+            super().get, key, key_names=(key,), wait_for_keys=True, fallback=b"[0, 1, 0, 1]"
+        )
         return found
 
-    def _do(
+    def _run(
         self,
         operation: Any,
         *arguments: Any,
-        about: Sequence[str],
-        waits: bool = False,
-        instead: Any = None,
+        key_names: Sequence[str],
+        wait_for_keys: bool = False,
+        fallback: Any = None,
     ) -> Any:
-        """Run an operation on the keys `about`. With `waits`, first wait until they are set.
+        """Run an operation of the store that concerns `key_names`.
 
-        Return `instead` if the round ends while the agents assign the workers' ranks. Any ranks
+        Return `fallback` if the round ends while the agents assign the workers' ranks. Any ranks
         will do then, since these workers are stopped at once.
         """
         try:
-            if waits:
-                self._wait_for(about)
+            if wait_for_keys:
+                self._wait_for(key_names)
             return operation(*arguments)
         except DistError:
             # Answers are made up only for the keys through which the ranks are assigned.
-            is_numbering = all(key.startswith((ROLE_INFO, ASSIGNED_RANKS)) for key in about)
-            if not is_numbering or not self._client.wait_changed(self._is_over, ROUND_OVER_NEWS_S):
+            is_rank_assignment = all(
+                key.startswith((ROLE_INFO, ASSIGNED_RANKS)) for key in key_names
+            )
+            if not is_rank_assignment:
+                raise
+            if not self._client.wait_changed(self._is_round_over, ROUND_OVER_NOTICE_TIMEOUT_S):
                 raise
             log.info(
                 "round %s ended while its workers were numbered; they will start again",
                 self._info.round,
             )
-            return instead
+            return fallback
 
     def _wait_for(self, keys: Sequence[str]) -> None:
         """Wait until the keys are set. Unlike torch's own wait, this raises if the round ends."""
         deadline = time.monotonic() + self.timeout.total_seconds()  # type: ignore[attr-defined]
-        while not self._client.wait_changed(self._is_over, 0.0):
+        while not self._client.wait_changed(self._is_round_over, 0.0):
             if self.check(list(keys)):
                 return
             if time.monotonic() >= deadline:
                 raise DistStoreError(f"timeout: nobody has set {', '.join(keys[:4])}")
-            self._client.wait_changed(self._is_over, KEY_POLL_S)
+            self._client.wait_changed(self._is_round_over, KEY_POLL_S)
         raise DistStoreError("the round is over")
 
-    def _is_over(self, client: NodeClient) -> bool:
+    def _is_round_over(self, client: NodeClient) -> bool:
         try:
             return not client.is_in(self._info)
         except EverstepError:

@@ -21,12 +21,14 @@ import torch
 from everstep.engine.live_state import Checkpoints
 from everstep.errors import ConfigError
 from everstep.train.ddp import DistributedDataParallel
-from everstep.train.diloco import DiLoCo, nesterov, whole_way
+from everstep.train.diloco import DiLoCo, nesterov, plain_average
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 from everstep.train.sharded_loader import ShardedLoader
 
 SUPPORTED_VERSION = "0.3.0"
+# In torchtitan's settings, this stands for a batch size or a step that is not given.
+_NOT_SET = -1
 
 
 def _import_trainer() -> Any:
@@ -59,8 +61,8 @@ def __getattr__(name: str) -> Callable[[], Any]:
         raise ConfigError(
             f"--config {name} lacks the module that you gave before: --config llama3.{name}, say"
         )
-    find = importlib.import_module("torchtitan.config").ConfigManager()._load_config
-    return lambda: over_groups(find(["--module", module, "--config", function])[0])
+    load_config = importlib.import_module("torchtitan.config").ConfigManager()._load_config
+    return lambda: over_groups(load_config(["--module", module, "--config", function])[0])
 
 
 def over_groups(config: Any) -> Any:
@@ -95,7 +97,9 @@ def over_groups(config: Any) -> Any:
     # When a class is defined with a `Config` attribute, torchtitan sets `Config._owner` to it, and
     # later builds that class. So defining this trainer is enough, although nothing refers to it.
     types.new_class(
-        "Trainer", (_ReplicaGroup, config._owner), exec_body=lambda own: own.update(Config=Config)
+        "Trainer",
+        (_ReplicaGroup, config._owner),
+        exec_body=lambda namespace: namespace.update(Config=Config),
     )
     # A CUDA graph cannot capture an average over groups that come and go.
     config.training.disable_cuda_graphs = True
@@ -122,33 +126,34 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
         # This is the number of replica groups that the job has when all are there.
         groups = engine_of(manager).announced_groups
-        batch = config.training.global_batch_size
-        if batch > 0 and batch % groups:
+        global_batch_size = config.training.global_batch_size
+        if global_batch_size > 0 and global_batch_size % groups:
             raise ConfigError(
-                f"training.global_batch_size={batch} is no multiple of the {groups} replica groups"
+                f"training.global_batch_size={global_batch_size} is no multiple of the {groups} "
+                "replica groups"
             )
-        # How many forward and backward passes the current step has made.
-        self._passes = 0
+        self._passes_in_step = 0
         # The number of tokens in the current step, averaged over the groups.
-        self._tokens = torch.zeros((), device="cpu")
-        # The trainer gets this group's share of the global batch size. -1 means that none is set.
+        self._mean_tokens = torch.zeros((), device="cpu")
+        # The trainer gets this group's share of the global batch size.
+        group_batch_size = max(_NOT_SET, global_batch_size // groups)
         super().__init__(
             dataclasses.replace(
                 config,
-                training=dataclasses.replace(
-                    config.training, global_batch_size=max(-1, batch // groups)
+                training=dataclasses.replace(config.training, global_batch_size=group_batch_size),
+                dataloader=_ConfigWithBuild(
+                    config.dataloader, functools.partial(_ShardedData, manager)
                 ),
-                dataloader=_ConfigWithBuild(config.dataloader, functools.partial(_Data, manager)),
                 metrics=_ConfigWithBuild(config.metrics, self._build_metrics),
                 profiler=_ConfigWithBuild(config.profiler, self._build_profiler),
             )
         )
         self._diloco = self._set_up_diloco(config) if config.semi_sync_method else None
         # How many of the trainer's steps make up one step of the Manager.
-        self._interval = self._diloco.interval if self._diloco else 1
+        self._steps_per_commit = self._diloco.interval if self._diloco else 1
         if not self._diloco:
-            self._parts = [
-                self._average(part, f"model.{number}")
+            self._wrapped_parts = [
+                self._wrap_part(part, f"model.{number}")
                 for number, part in enumerate(self.model_parts)
             ]
             schedulers = self.lr_schedulers
@@ -166,12 +171,12 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         # A joiner takes over the trainer's counters, too.
         manager.register("trainer", self)
         # Keep the checkpointer's original methods, and put ours in their place.
-        self._load = self.checkpointer.load
-        self._write = self.checkpointer.save
+        self._original_load = self.checkpointer.load
+        self._original_save = self.checkpointer.save
         self.checkpointer.load = self._join
         self.checkpointer.save = self._write_if_first
 
-    def _average(self, part: torch.nn.Module, name: str) -> DistributedDataParallel:
+    def _wrap_part(self, part: torch.nn.Module, name: str) -> DistributedDataParallel:
         """Have the gradients of this part of the model averaged over the groups.
 
         The wrapper works by hooks, so the trainer goes on calling the part itself.
@@ -197,7 +202,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             torch.nn.ModuleList(self.model_parts),
             self.optimizers,
             sync_every=config.sync_steps,
-            outer_optimizer=nesterov if config.semi_sync_method == "diloco" else whole_way,
+            outer_optimizer=nesterov if config.semi_sync_method == "diloco" else plain_average,
             fragments=named_fragments or config.num_fragments,
             delay=config.fragment_sync_delay,
             alpha=config.fragment_update_alpha,
@@ -214,8 +219,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
             checkpoint_utils.init_optim_state(outer)
             self.checkpointer.states["outer_optimizer"] = types.SimpleNamespace(
                 state_dict=lambda: {
-                    str(place): state["momentum_buffer"]
-                    for place, state in enumerate(outer.state.values())
+                    str(index): state["momentum_buffer"]
+                    for index, state in enumerate(outer.state.values())
                 },
                 # A checkpoint is read straight into those tensors, so nothing is left to load.
                 load_state_dict=lambda _: None,
@@ -232,8 +237,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         """Build the metrics processor such that only the first group logs to TensorBoard or W&B."""
         quiet = dataclasses.replace(config, enable_tensorboard=False, enable_wandb=False)
         processor = quiet.build(has_quantization=has_quantization, **arguments)
-        begin = functools.partial(processor._build_metric_logger, config=config, **arguments)
-        processor.logger = _Log(lambda: self.is_first, begin)
+        open_logger = functools.partial(processor._build_metric_logger, config=config, **arguments)
+        processor.logger = _FirstGroupLogger(lambda: self.is_first, open_logger)
         return processor
 
     def _build_profiler(self, config: Any, **arguments: Any) -> Any:
@@ -249,17 +254,17 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         with contextlib.ExitStack() as self._exit_stack:
             super().train()
 
-    def _join(self, step: int = -1) -> None:
+    def _join(self, step: int = _NOT_SET) -> None:
         """Join the job. The trainer calls this in place of loading a checkpoint.
 
         Only the group with which the job begins reads the newest checkpoint, through `load`.
         """
         newest = self.newest()
         if newest is None:
-            self._load(step)
-        elif newest * self._interval >= self.config.training.steps:
+            self._original_load(step)
+        elif newest * self._steps_per_commit >= self.config.training.steps:
             # The job has finished before, so there is nothing to join.
-            self.step = newest * self._interval
+            self.step = newest * self._steps_per_commit
             return
         self._exit_stack.enter_context(self._manager)
         self._manager.start_step()
@@ -268,8 +273,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
 
     def _steps_made(self) -> int:
         """Return how many steps the job has made, as the trainer counts steps."""
-        committed = self._manager.current_step() * self._interval
-        since_last_average = self._diloco.made if self._diloco else 0
+        committed = self._manager.current_step() * self._steps_per_commit
+        since_last_average = self._diloco.inner_steps if self._diloco else 0
         return committed + since_last_average
 
     def _step_diloco(self) -> None:
@@ -278,14 +283,16 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         average = self._diloco.step()
         if average is not None and not average.committed:
             # The steps since the last average are repeated, so rewind the schedulers.
-            made = self.lr_schedulers.state_dict()["last_epoch"]
-            self.lr_schedulers.load_state_dict({"last_epoch": made - self._interval})
+            scheduler_steps = self.lr_schedulers.state_dict()["last_epoch"]
+            self.lr_schedulers.load_state_dict(
+                {"last_epoch": scheduler_steps - self._steps_per_commit}
+            )
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
         """Repeat the step until it commits, since the trainer has counted it already."""
-        wanted = self.step
-        while self._steps_made() < wanted:
-            self._passes = 0
+        target_step = self.step
+        while self._steps_made() < target_step:
+            self._passes_in_step = 0
             self.step = self._steps_made() + 1
             super().train_step(data_iterator)
         self.step = self._steps_made()
@@ -297,18 +304,18 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
 
         The loss is divided by the groups' mean token count, so that each token has equal weight.
         """
-        if not self._passes:
-            self._tokens = global_valid_tokens.float()
-            self._manager.allreduce(self._tokens).wait()
-        self._passes += 1
-        is_last = self._passes == self.gradient_accumulation_steps
+        if not self._passes_in_step:
+            self._mean_tokens = global_valid_tokens.float()
+            self._manager.allreduce(self._mean_tokens).wait()
+        self._passes_in_step += 1
+        is_last = self._passes_in_step == self.gradient_accumulation_steps
         is_pipeline = self.parallel_dims.pp_enabled
-        with contextlib.ExitStack() as apart:
+        with contextlib.ExitStack() as no_sync_stack:
             if is_pipeline or not is_last:
-                for part in self._parts:
-                    apart.enter_context(part.no_sync())
+                for part in self._wrapped_parts:
+                    no_sync_stack.enter_context(part.no_sync())
             loss: torch.Tensor = super().forward_backward_step(
-                global_valid_tokens=self._tokens, **batch
+                global_valid_tokens=self._mean_tokens, **batch
             )
         if is_pipeline and is_last:
             # All passes of a pipeline ran under `no_sync`, so average their gradients now.
@@ -319,31 +326,30 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
 
     def _step_to_resume_from(self) -> int:
         """Return the trainer's step to resume from, or a negative number if there is none."""
-        asked_for = self.config.checkpoint.load_step
-        is_newest = asked_for < 0 and self.checkpointer.enable
-        return int(self.checkpointer._find_load_step() if is_newest else asked_for)
+        requested_step = self.config.checkpoint.load_step
+        is_newest = requested_step < 0 and self.checkpointer.enable
+        return int(self.checkpointer._find_load_step() if is_newest else requested_step)
 
     def newest(self) -> int | None:
         step = self._step_to_resume_from()
-        return None if step < 0 else step // self._interval
+        return None if step < 0 else step // self._steps_per_commit
 
     def load(self, step: int, own: Mapping[str, object]) -> None:  # noqa: ARG002
-        self._load(self._step_to_resume_from())
+        self._original_load(self._step_to_resume_from())
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:  # noqa: ARG002
-        self._committed_step = step * self._interval
+        self._committed_step = step * self._steps_per_commit
         self.is_first = is_first
 
     def _write_if_first(self, step: int, last_step: bool = False) -> bool:
         """Let the first group write a checkpoint if one is due. Return whether this one wrote."""
         if self._manager.is_running and not self.is_first:
             return False
-        with (
-            self._manager.section("checkpoint")
-            if self._manager.is_running
-            else contextlib.nullcontext()
-        ):
-            has_written = bool(self._write(step, last_step))
+        section: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+        if self._manager.is_running:
+            section = self._manager.section("checkpoint")
+        with section:
+            has_written = bool(self._original_save(step, last_step))
         if has_written:
             self._saved_step = step
         return has_written
@@ -380,7 +386,7 @@ class _ConfigWithBuild:
         return getattr(self._config, name)
 
 
-class _Data(ShardedLoader[int]):
+class _ShardedData(ShardedLoader[int]):
     """Yields batches of the trainer's own loader. Each rank of each group has its own part."""
 
     def __init__(
@@ -432,22 +438,19 @@ def _without_pickle(loader: Any) -> Any:
     return loader
 
 
-class _Log:
-    """Replaces torchtitan's logger of metrics, and logs only while this group is the first.
+class _FirstGroupLogger:
+    """Replaces torchtitan's logger of metrics. It opens the real one when it first has to log."""
 
-    `begin` opens the real logger. It is called when this group logs for the first time.
-    """
-
-    def __init__(self, is_first: Callable[[], bool], begin: Callable[[], Any]) -> None:
+    def __init__(self, is_first: Callable[[], bool], open_logger: Callable[[], Any]) -> None:
         self._is_first = is_first
-        self._begin = begin
-        self._own: Any = None
+        self._open_logger = open_logger
+        self._logger: Any = None
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
         if self._is_first():
-            self._own = self._own or self._begin()
-            self._own.log(metrics, step)
+            self._logger = self._logger or self._open_logger()
+            self._logger.log(metrics, step)
 
     def close(self) -> None:
-        if self._own is not None:
-            self._own.close()
+        if self._logger is not None:
+            self._logger.close()

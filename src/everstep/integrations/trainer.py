@@ -26,22 +26,22 @@ from everstep.train.sampler import DistributedSampler
 _ENDLESS_EPOCHS = 1 << 40
 
 
-def put_before(owner: Any, *methods: Callable[..., Any]) -> None:
+def override_methods(owner: Any, *methods: Callable[..., Any]) -> None:
     """Replace each method of `owner` by the one in `methods` that has the same name.
 
-    Afterwards `owner.NAME(...)` calls `method(own, ...)`, where `own` is the owner's original
-    method. Raises ConfigError if the installed version of the library lacks one of the methods.
+    Afterwards `owner.NAME(...)` calls `method(original, ...)`. Raises ConfigError if the installed
+    version of the library lacks one of the methods.
     """
     for method in methods:
         name = method.__name__
-        own = getattr(owner, name, None)
-        if own is None:
+        original = getattr(owner, name, None)
+        if original is None:
             library = type(owner).__module__.partition(".")[0]
             raise ConfigError(
                 f"this version of {library} has no {type(owner).__name__}.{name}: "
                 "`everstep help trainers` says which"
             )
-        setattr(owner, name, functools.partial(method, own))
+        setattr(owner, name, functools.partial(method, original))
 
 
 def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
@@ -61,26 +61,26 @@ def announced_workers(manager: Manager) -> int:
     return engine_of(manager).announced_groups * engine_of(manager).announced_ranks
 
 
-def let_first_write(
-    manager: Manager, note_first: Callable[[bool], object], write: Callable[[], object]
+def write_on_main(
+    manager: Manager, set_main: Callable[[bool], object], write: Callable[[], object]
 ) -> None:
     """Call `write` in the first replica group, and make every group wait until it has returned.
 
     All groups call this together. If the first group dies meanwhile, the next one writes.
-    Just before `write`, `note_first(is_first)` is called, since the first group may have changed.
+    So just before `write`, `set_main` is told whether this process is the writer.
     """
 
-    def write_if_first(_: object) -> float:
-        is_first = manager.participating_rank() == 0
-        note_first(is_first)
-        if is_first:
+    def write_if_main(_: object) -> float:
+        is_main = manager.participating_rank() == 0
+        set_main(is_main)
+        if is_main:
             with manager.section("checkpoint"):
                 write()
         return 0.0
 
     # `evaluate` with one dummy batch has the needed behaviour: the first living group runs the
     # function, and all others wait for its result.
-    engine_of(manager).evaluate([None], write_if_first, runs_modules=False)
+    engine_of(manager).evaluate([None], write_if_main, runs_modules=False)
 
 
 class SharedLoader:
@@ -90,11 +90,11 @@ class SharedLoader:
     """
 
     def __init__(self, manager: Manager, loader: Any, *, seed: int) -> None:
-        batches: Any = getattr(loader, "batch_sampler", None)
-        order = getattr(batches, "sampler", None)
+        batch_sampler: Any = getattr(loader, "batch_sampler", None)
+        order = getattr(batch_sampler, "sampler", None)
         is_random = isinstance(order, RandomSampler) and not order.replacement
         is_sequential = isinstance(order, SequentialSampler)
-        is_known = type(batches) is BatchSampler and (is_random or is_sequential)
+        is_known = type(batch_sampler) is BatchSampler and (is_random or is_sequential)
         if not is_known or isinstance(loader.dataset, IterableDataset):
             raise ConfigError(
                 "Everstep shares out samples over the replica groups, at random or in their order: "
@@ -102,7 +102,7 @@ class SharedLoader:
                 "(for Hugging Face's: train_sampling_strategy='random' or 'sequential')"
             )
         self.dataset = loader.dataset
-        self.batch_size: int = batches.batch_size
+        self.batch_size: int = batch_sampler.batch_size
         self._sampler = DistributedSampler(
             manager, loader.dataset, batch_size=self.batch_size, seed=seed, shuffle=is_random
         )
@@ -110,13 +110,13 @@ class SharedLoader:
         self._workers = announced_workers(manager)
         self._epochs = self._sampler.epochs(_ENDLESS_EPOCHS)
         # This is a DataLoader with the options of `loader`, and with our sampler.
-        self._batches = like(loader, self._sampler)
+        self._dataloader = like(loader, self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
         """Yield the rest of the current epoch, or the next epoch if nothing is left of it."""
         for _ in self._epochs:
             is_empty = True
-            for batch in self._sampler.batches(self._batches):
+            for batch in self._sampler.batches(self._dataloader):
                 is_empty = False
                 yield batch
             if not is_empty:
@@ -137,12 +137,12 @@ class SharedLoader:
     state_dict = position
 
     def load_state_dict(self, _: object) -> None:
-        """Do nothing. The position is restored by `go_on`, before this group joins the job.
+        """Do nothing. `restore_position` is called instead, before this group joins the job.
 
         Lightning calls this after the join, when the job may be further than the checkpoint.
         """
 
-    def go_on(self, position: dict[str, Any]) -> None:
+    def restore_position(self, position: dict[str, Any]) -> None:
         """Continue at a position from a checkpoint.
 
         For a checkpoint that was written without Everstep, `position` is just `{"epoch": n}`.
@@ -160,7 +160,7 @@ class SharedLoader:
         used_samples = position["cursor"] - len(position["holes"])
         return float(used_samples / len(self.dataset))
 
-    def left(self, epochs: float) -> int:
+    def samples_left(self, epochs: float) -> int:
         """Return how many samples lie between the first unused one and the end of `epochs`."""
         position = self.position()
         first_unused = int(min([position["cursor"], *position["holes"]]))

@@ -1,10 +1,8 @@
-"""The buffer in which a *joiner* receives the state, and the record of which bytes are verified.
+"""The buffer in which a joining group receives the state, and its record of the verified chunks.
 
-A joiner is a replica group that enters the running job.
-
-The state consists of *regions*. A region is a block of memory that holds one or more tensors. For
-the transfer, the regions are cut into *chunks* of limited size, each with a *digest* (a checksum).
-A *donor* is a member that sends the state, and its *manifest* describes the state's structure.
+The *donor*, the member that sends the state, first describes it in a manifest (manifest.py). The
+state's memory consists of *regions*, each with one tensor or several tied ones. For the transfer
+the regions are cut into chunks, and each chunk is verified against its digest.
 """
 
 import time
@@ -79,17 +77,17 @@ class Arrival:
         self.expected = expected
         self.report = FetchReport()
         self._in_place = in_place
-        # The regions of this member's own state. The key describes the tensors in the region.
-        self._own: dict[TensorsOfRegion, torch.Tensor] = {}
-        self._own_paths: set[str] = set()
+        # The regions of this member's own state, by the tensors in them.
+        self._local_by_layout: dict[TensorsOfRegion, torch.Tensor] = {}
+        self._local_paths: set[str] = set()
         # This moves bytes between the host and the GPU. It is None if our state has no GPU tensor.
         self._staging: Staging | None = None
         if expected is not None:
             manifest, sources = lay_out(expected)
-            self._own_paths = {node.path for node in manifest.tensors}
+            self._local_paths = {node.path for node in manifest.tensors}
             for tensors, source in zip(tensors_by_region(manifest), sources, strict=True):
                 if source.is_contiguous():
-                    self._own[tensors] = as_bytes(source)
+                    self._local_by_layout[tensors] = as_bytes(source)
                 if source.is_cuda and self._staging is None:
                     self._staging = Staging(source.device)
         self._manifest: Manifest | None = None
@@ -99,16 +97,15 @@ class Arrival:
         self._regions: list[torch.Tensor] = []
         # Memoryviews of `_regions`, or None if any region is on the GPU.
         self._memory: list[memoryview] | None = []
-        # Staging buffers on the host, by chunk. They are used only while `_memory` is None.
-        self._buffers: dict[int, list[torch.Tensor]] = {}
-        # The bytes of these chunks have been copied into the regions.
-        self._placed: set[int] = set()
+        # These are on the host, by chunk. They are used only while `_memory` is None.
+        self._staging_buffers: dict[int, list[torch.Tensor]] = {}
+        self._written_chunks: set[int] = set()
         # For each of the peer's regions, this has our own region with the same layout, or None.
-        self._mine: list[torch.Tensor | None] = []
+        self._local_regions: list[torch.Tensor | None] = []
         # These chunks have not been verified against the current manifest's donor.
-        self._missing: set[int] = set()
-        # These chunks have never been verified, so the report has not counted them yet.
-        self._uncounted: set[int] = set()
+        self._unverified: set[int] = set()
+        # The report counts a chunk only when it is verified for the first time.
+        self._never_verified: set[int] = set()
 
     @property
     def chunk_count(self) -> int:
@@ -124,7 +121,7 @@ class Arrival:
             manifest = decode(manifest, Limits())
         self._check(build(manifest))
         try:
-            self._place(manifest)
+            self._allocate_regions(manifest)
         except (RuntimeError, MemoryError) as error:  # torch's allocator raises RuntimeError
             raise RecoveryFailed(
                 f"no memory for a state of {manifest.total_bytes} bytes: {error}"
@@ -132,7 +129,7 @@ class Arrival:
         self.chunks = Chunks(manifest.region_bytes, manifest.chunk_bytes)
         self.report.total_bytes = manifest.total_bytes
         self.report.prepared_at = time.monotonic()
-        self._uncounted = set(range(self.chunk_count))
+        self._never_verified = set(range(self.chunk_count))
         self.adopt(manifest)
 
     def wanted(self) -> Sequence[int]:
@@ -145,7 +142,7 @@ class Arrival:
         The new manifest must have the same layout as the previous one.
         """
         self._manifest = manifest
-        self._missing = set(range(self.chunk_count))
+        self._unverified = set(range(self.chunk_count))
 
     def chunk(self, index: int) -> list[memoryview]:
         """Return the writable pieces of memory for a chunk's bytes, in order.
@@ -156,28 +153,30 @@ class Arrival:
             pieces = self.chunks.pieces(index)
             return [self._memory[region][low:high] for region, low, high in pieces]
         assert self._staging is not None
-        if index not in self._buffers:
-            make = self._staging.download if index in self._placed else self._staging.buffers_for
-            self._buffers[index] = make(self._parts(index))
-        return [memory_of(buffer) for buffer in self._buffers[index]]
+        if index not in self._staging_buffers:
+            if index in self._written_chunks:
+                self._staging_buffers[index] = self._staging.download(self._parts(index))
+            else:
+                self._staging_buffers[index] = self._staging.buffers_for(self._parts(index))
+        return [memory_of(buffer) for buffer in self._staging_buffers[index]]
 
     def filled(self, index: int) -> None:
         """Report that a chunk's bytes are written, although the chunk is not verified yet.
 
         The call is optional. It starts the upload to the GPU, and frees the chunk's pinned memory.
         """
-        buffers = self._buffers.pop(index, None)
+        buffers = self._staging_buffers.pop(index, None)
         if buffers is not None and self._staging is not None:
             self._staging.upload(self._parts(index), buffers)
-            self._placed.add(index)
+            self._written_chunks.add(index)
 
     def may_have(self, index: int) -> bool:
         """Return whether this member seems to have the chunk, judging by its first bytes."""
         assert self._manifest is not None
         # A *sample* is a digest of the chunk's first bytes. It is empty if the manifest has none.
         sample = self._manifest.samples[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
-        own = self._own_parts(index, SAMPLE_BYTES) if sample else None
-        return own is not None and sample_of(self._readable(own)) == sample
+        local_parts = self._local_parts(index, SAMPLE_BYTES) if sample else None
+        return local_parts is not None and sample_of(self._in_host_memory(local_parts)) == sample
 
     def own_digest(self, index: int) -> bytes:
         """Copy this member's own bytes into a chunk that it `may_have`, and return their digest.
@@ -185,14 +184,14 @@ class Arrival:
         If the donor has the same digest, the chunk need not be fetched.
         """
         parts = self._parts(index)
-        own = self._own_parts(index, self.chunks.size(index))
-        self._buffers.pop(index, None)
-        # Nothing is copied if the part is our own memory already, or if `own` is None.
-        for part, mine in zip(parts, own or parts, strict=True):
-            if part.data_ptr() != mine.data_ptr():
-                part.copy_(mine)
-        self._placed.add(index)
-        return digest_of(self._readable(parts))
+        local_parts = self._local_parts(index, self.chunks.size(index))
+        self._staging_buffers.pop(index, None)
+        # Nothing is copied if the part is our own memory already, or if `local_parts` is None.
+        for part, local in zip(parts, local_parts or parts, strict=True):
+            if part.data_ptr() != local.data_ptr():
+                part.copy_(local)
+        self._written_chunks.add(index)
+        return digest_of(self._in_host_memory(parts))
 
     def landed(self, index: int, digest: bytes) -> bool:
         """Return whether a written chunk matches `digest`, the donor's `Snapshot.digest` of it.
@@ -208,16 +207,16 @@ class Arrival:
     def verified(self, index: int) -> None:
         """Accept a chunk whose digests the caller has compared itself."""
         self.filled(index)
-        self._missing.discard(index)
-        if index in self._uncounted:
-            self._uncounted.remove(index)
+        self._unverified.discard(index)
+        if index in self._never_verified:
+            self._never_verified.remove(index)
             self.report.done_bytes += self.chunks.size(index)
 
     def state(self) -> dict[str, object]:
         """Return the complete state. Raise RecoveryFailed if a chunk is missing."""
-        if self._manifest is None or self._missing:
+        if self._manifest is None or self._unverified:
             raise RecoveryFailed(
-                f"{len(self._missing)} of {self.chunk_count} chunks have not landed"
+                f"{len(self._unverified)} of {self.chunk_count} chunks have not landed"
             )
         # `Meshes` rebuilds the peer's DTensors on the device meshes of our own.
         return build(self._manifest, self._tensor, Meshes(self.expected).build)
@@ -230,26 +229,26 @@ class Arrival:
         self._manifest = None
         self._regions = []
         self._memory = []
-        self._mine = []
-        self._own = {}
-        self._buffers = {}
+        self._local_regions = []
+        self._local_by_layout = {}
+        self._staging_buffers = {}
 
-    def _check(self, theirs: Mapping[str, object]) -> None:
+    def _check(self, peer_state: Mapping[str, object]) -> None:
         if self.expected is not None:
-            check_fit(theirs, self.expected, SAME_KEYS_UNDER)
+            check_fit(peer_state, self.expected, SAME_KEYS_UNDER)
 
-    def _place(self, manifest: Manifest) -> None:
+    def _allocate_regions(self, manifest: Manifest) -> None:
         """Choose each region's memory: our own tensors, new memory on the GPU, or the host."""
         on_gpu = frozenset(manifest.on_gpu)
         for number, tensors in enumerate(tensors_by_region(manifest)):
             size = manifest.region_bytes[number]
-            own = self._own.get(tensors)
-            has_same_region = own is not None and size > 0 and own.numel() == size
-            mine = own if has_same_region else None
-            self._mine.append(mine)
+            candidate = self._local_by_layout.get(tensors)
+            has_same_region = candidate is not None and size > 0 and candidate.numel() == size
+            local = candidate if has_same_region else None
+            self._local_regions.append(local)
             region = None
-            if mine is not None and self._may_overwrite(mine, tensors):
-                region = mine
+            if local is not None and self._may_overwrite(local, tensors):
+                region = local
             elif self._staging is not None and number in on_gpu and self._are_new(tensors):
                 region = self._staging.allocate(size)
             if region is None:
@@ -258,35 +257,35 @@ class Arrival:
         is_staged = any(region.is_cuda for region in self._regions)
         self._memory = None if is_staged else [memory_of(region) for region in self._regions]
 
-    def _may_overwrite(self, mine: torch.Tensor, tensors: TensorsOfRegion) -> bool:
-        is_on_gpu = self._staging is not None and mine.device == self._staging.device
+    def _may_overwrite(self, local: torch.Tensor, tensors: TensorsOfRegion) -> bool:
+        is_on_gpu = self._staging is not None and local.device == self._staging.device
         # A view must start at a whole element of its storage.
         itemsize = max((DTYPES[node.dtype].itemsize for node in tensors), default=1)
-        is_aligned = int(mine.storage_offset()) % itemsize == 0
-        return self._in_place and (is_on_gpu or mine.device.type == "cpu") and is_aligned
+        is_aligned = int(local.storage_offset()) % itemsize == 0
+        return self._in_place and (is_on_gpu or local.device.type == "cpu") and is_aligned
 
     def _are_new(self, tensors: TensorsOfRegion) -> bool:
-        return not any(node.path in self._own_paths for node in tensors)
+        return not any(node.path in self._local_paths for node in tensors)
 
     def _parts(self, index: int) -> list[torch.Tensor]:
         return [self._regions[region][low:high] for region, low, high in self.chunks.pieces(index)]
 
-    def _own_parts(self, index: int, most: int) -> list[torch.Tensor] | None:
-        """Return the first `most` bytes of this member's own version of a chunk.
+    def _local_parts(self, index: int, max_bytes: int) -> list[torch.Tensor] | None:
+        """Return the first `max_bytes` bytes of this member's own version of a chunk.
 
         Return None if the chunk covers a region that this member lacks, or lays out differently.
         """
         parts = []
         for region, low, high in self.chunks.pieces(index):
-            mine = self._mine[region]
-            if mine is None:
+            local = self._local_regions[region]
+            if local is None:
                 return None
-            if most > 0:
-                parts.append(mine[low : min(high, low + most)])
-                most -= high - low
+            if max_bytes > 0:
+                parts.append(local[low : min(high, low + max_bytes)])
+                max_bytes -= high - low
         return parts
 
-    def _readable(self, parts: list[torch.Tensor]) -> list[memoryview]:
+    def _in_host_memory(self, parts: list[torch.Tensor]) -> list[memoryview]:
         """Return the parts' bytes in host memory."""
         if self._staging is not None and any(part.is_cuda for part in parts):
             parts = self._staging.download(parts)

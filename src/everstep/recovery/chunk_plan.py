@@ -1,10 +1,10 @@
 """Decides which donor a joiner asks for which chunks of a state. It uses no clock, I/O or lock.
 
-A *joiner* is a replica group that enters the running job. It fetches the state in *chunks* from
-several members, its *donors*. Their states may differ in some bytes: each donor has its own random
-number generators, for example. So one donor, the *primary*, defines the state. A chunk from another
-donor, or one that the joiner already *held*, needs a *check*: it is accepted only if the primary
-has the same digest (checksum) for it. Otherwise it is fetched again. A chunk has these states:
+A *joiner*, a replica group that enters the running job, fetches the state from several members, its
+*donors*. Their states may differ in some bytes: each donor has its own random number generators,
+for example. So one donor, the *primary*, defines the state. A chunk from another donor, or one that
+the joiner already held, is accepted only after a check that the primary has the same digest for it.
+Otherwise it is fetched again. A chunk has these states:
 
     free ──claim──> claimed ──landed, from the primary──────────────────────> done
      ^                 │ └────landed, from another──> unchecked ──the same──> done
@@ -22,6 +22,9 @@ RUN_CHUNKS_MAX = 16
 # time that an idle donor would need for them. SLOW_S allows for brief stalls, which any donor has.
 SLOW_RATIO = 2.0
 SLOW_S = 1.0
+# A donor that has sent nothing yet is assumed to need this long for each chunk.
+_ASSUMED_CHUNK_S = 1.0
+_NO_PRIMARY = -1
 
 
 class Work(NamedTuple):
@@ -40,13 +43,13 @@ class _Donor:
     work: Work = NOTHING
     claimed_at: float = 0.0
     # When the donor claimed its work, or delivered its latest chunk.
-    since: float = 0.0
+    progress_at: float = 0.0
     # How long its latest chunk took.
     chunk_s: float = 0.0
 
-    def needed_s(self, now: float) -> float:
+    def remaining_s(self, now: float) -> float:
         """Return the least time that the rest of the donor's work will take."""
-        return len(self.work.chunks) * max(self.chunk_s, now - self.since)
+        return len(self.work.chunks) * max(self.chunk_s, now - self.progress_at)
 
 
 class ChunkPlan:
@@ -61,12 +64,11 @@ class ChunkPlan:
         """
         chunks = range(wanted) if isinstance(wanted, int) else wanted
         self._position = {chunk: position for position, chunk in enumerate(chunks)}
-        # This is -1 until a primary is appointed.
-        self.primary = -1
+        self.primary = _NO_PRIMARY
         # The digest of each chunk that the joiner has. A held chunk has None until it is checked.
         self.digests: dict[int, bytes | None] = dict.fromkeys(held)
-        # `_left` counts the chunks that are not done yet.
-        self._left = self._count = len(chunks)
+        self._count = len(chunks)
+        self._remaining = self._count
         self._free = deque(chunk for chunk in chunks if chunk not in self.digests)
         self._unchecked: deque[int] = deque()
         # These chunks came from another donor and failed the check. Only the primary may send them.
@@ -75,18 +77,18 @@ class ChunkPlan:
 
     @property
     def is_complete(self) -> bool:
-        return self._left == 0
+        return self._remaining == 0
 
     def appoint(self, primary: int) -> None:
         """Let `primary` define the state from now on. All chunks must be compared with it again."""
         self.primary = primary
-        self._left = self._count
+        self._remaining = self._count
         for donor in self._donors:
             if donor.work.is_check:
                 donor.work = NOTHING
         self._unchecked = deque(sorted(self.digests))
-        left = (*self._free, *self._only_from_primary)
-        self._free = deque(sorted(left, key=self._position.__getitem__))
+        unfetched = (*self._free, *self._only_from_primary)
+        self._free = deque(sorted(unfetched, key=self._position.__getitem__))
         self._only_from_primary.clear()
 
     def give_back(self, donor: int) -> None:
@@ -108,38 +110,40 @@ class ChunkPlan:
         elif self._free:
             # Runs get shorter towards the end, so that all donors finish at about the same time.
             half_share = len(self._free) // (2 * len(self._donors))
-            most = min(RUN_CHUNKS_MAX, max(1, half_share))
-            work = Work(_take_run(self._free, most), is_check=False)
+            max_length = min(RUN_CHUNKS_MAX, max(1, half_share))
+            work = Work(_take_run(self._free, max_length), is_check=False)
         else:
             return None
         self._donors[donor].work = work
         self._donors[donor].claimed_at = now
-        self._donors[donor].since = now
+        self._donors[donor].progress_at = now
         return work
 
     def landed(self, donor: int, chunk: int, digest: bytes, now: float) -> bool:
         """Note that the chunk has arrived intact. Return False if it still needs a check."""
-        self._took(donor, chunk, now)
+        self._finish_chunk(donor, chunk, now)
         self.digests[chunk] = digest
         if donor != self.primary:
             self._unchecked.append(chunk)
             return False
-        self._left -= 1
+        self._remaining -= 1
         return True
 
     def damaged(self, donor: int, chunk: int, now: float) -> None:
         """Note that the chunk has arrived damaged, so that it is fetched again."""
-        self._took(donor, chunk, now)
+        self._finish_chunk(donor, chunk, now)
         self._free.appendleft(chunk)
 
-    def checked(self, donor: int, chunk: int, digest: bytes, truth: bytes, now: float) -> bool:
-        """Compare our `digest` with `truth`, the primary's. Return whether the chunk is done."""
+    def checked(
+        self, donor: int, chunk: int, digest: bytes, primary_digest: bytes, now: float
+    ) -> bool:
+        """Compare our digest of the chunk with the primary's. Return whether the chunk is done."""
         # Another donor may have become the primary meanwhile.
-        if not self._took(donor, chunk, now):
+        if not self._finish_chunk(donor, chunk, now):
             return False
-        if digest == truth:
+        if digest == primary_digest:
             self.digests[chunk] = digest
-            self._left -= 1
+            self._remaining -= 1
             return True
         # The chunk differs. If the joiner only held it, any donor may send it. If another donor
         # sent it, the donors differ in this chunk, and so it must come from the primary.
@@ -148,34 +152,35 @@ class ChunkPlan:
         queue.append(chunk)
         return False
 
-    def slow_beside(self, donor: int, now: float) -> int | None:
+    def find_slow_donor(self, donor: int, now: float) -> int | None:
         """Return a donor whose chunks the idle `donor` would fetch much sooner, or None."""
-        number = max(range(len(self._donors)), key=lambda other: self._donors[other].needed_s(now))
+        number = max(
+            range(len(self._donors)), key=lambda other: self._donors[other].remaining_s(now)
+        )
         slowest = self._donors[number]
-        # Do not judge a request that has just begun. `needed_s` multiplies the current wait by the
-        # number of remaining chunks, so a brief stall would make the donor look slow.
+        # Do not judge a request that has just begun. `remaining_s` multiplies the current wait by
+        # the number of remaining chunks, so a brief stall would make the donor look slow.
         if now - slowest.claimed_at < SLOW_S:
             return None
-        # A donor that has sent nothing yet is assumed to need a second for each chunk.
-        idle_chunk_s = self._donors[donor].chunk_s or 1.0
+        idle_chunk_s = self._donors[donor].chunk_s or _ASSUMED_CHUNK_S
         limit_s = SLOW_RATIO * len(slowest.work.chunks) * idle_chunk_s + SLOW_S
-        return number if slowest.needed_s(now) > limit_s else None
+        return number if slowest.remaining_s(now) > limit_s else None
 
-    def _took(self, donor: int, chunk: int, now: float) -> bool:
+    def _finish_chunk(self, donor: int, chunk: int, now: float) -> bool:
         """Remove the chunk from the donor's work. Return False if it was no longer part of it."""
         sender = self._donors[donor]
-        sender.chunk_s = now - sender.since
-        sender.since = now
+        sender.chunk_s = now - sender.progress_at
+        sender.progress_at = now
         if chunk not in sender.work.chunks:
             return False
         sender.work = Work(sender.work.chunks[1:], sender.work.is_check)
         return True
 
 
-def _take_run(chunks: deque[int], most: int) -> range:
-    """Remove and return up to `most` consecutive chunk numbers from the front of the queue."""
+def _take_run(chunks: deque[int], max_length: int) -> range:
+    """Remove and return consecutive chunk numbers from the front of the queue."""
     first = chunks.popleft()
     end = first + 1
-    while chunks and chunks[0] == end and end - first < most:
+    while chunks and chunks[0] == end and end - first < max_length:
         end = chunks.popleft() + 1
     return range(first, end)

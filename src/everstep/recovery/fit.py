@@ -25,28 +25,28 @@ _EXTRA_STATE = "_extra_state"
 
 
 def check_fit(
-    theirs: Mapping[str, object], own: Mapping[str, object], same_keys_under: frozenset[str]
+    peer: Mapping[str, object], local: Mapping[str, object], same_keys_under: frozenset[str]
 ) -> None:
     """Raise StateMismatch if a peer's state does not fit this member's, and list the differences.
 
     Also raise StateMismatch if the peer could not send its state, and has sent a REFUSAL instead.
     """
-    if REFUSAL in theirs:
-        raise StateMismatch(f"this group cannot join: {str(theirs[REFUSAL])[:WHY_CHARS_MAX]}")
-    if found := misfits(theirs, own, same_keys_under, where="there"):
+    if REFUSAL in peer:
+        raise StateMismatch(f"this group cannot join: {str(peer[REFUSAL])[:WHY_CHARS_MAX]}")
+    if found := misfits(peer, local, same_keys_under, peer_label="there"):
         raise StateMismatch(f"the peer's state does not fit this member's: {found}")
 
 
 def misfits(
-    theirs: Mapping[str, object],
-    own: Mapping[str, object],
+    peer: Mapping[str, object],
+    local: Mapping[str, object],
     same_keys_under: frozenset[str],
-    where: str,
+    peer_label: str,
 ) -> str:
-    """Return the first few differences as a message, or "" if `theirs` fits `own`.
+    """Return the first few differences as a message, or "" if `peer` fits `local`.
 
-    `theirs` is a state in which each tensor is only described, by a TensorNode. `where` names its
-    source in the message, for example "in the checkpoint". The rules are:
+    `peer` is a state in which each tensor is only described, by a TensorNode. `peer_label` names
+    its source in the message, for example "in the checkpoint". The rules are:
 
     - Wherever this member has a tensor, the peer's must have the same shape and dtype. Outside the
       model the peer's may have more rows, as a growing buffer of past samples does.
@@ -57,7 +57,7 @@ def misfits(
       step, and a script may be about to make a new optimizer.
     - What a module keeps as extra state is not compared.
     """
-    differences = _top_differences(theirs, own, same_keys_under, where)
+    differences = _top_differences(peer, local, same_keys_under, peer_label)
     found = list(itertools.islice(differences, NAMED_MAX + 1))
     if len(found) > NAMED_MAX:
         found[NAMED_MAX] = "and others"
@@ -65,47 +65,46 @@ def misfits(
 
 
 def _top_differences(
-    theirs: Mapping[str, object],
-    own: Mapping[str, object],
+    peer: Mapping[str, object],
+    local: Mapping[str, object],
     same_keys_under: frozenset[str],
-    where: str,
+    peer_label: str,
 ) -> Iterator[str]:
-    for name, value in own.items():
-        if name not in theirs:
-            yield f"{name} is missing {where}"
+    for name, local_part in local.items():
+        if name not in peer:
+            yield f"{name} is missing {peer_label}"
             continue
-        there = theirs[name]
-        here = value
+        peer_part = peer[name]
         is_exact = name in same_keys_under
-        if is_exact and _were_wrapped_alike(theirs, own, name):
-            there, here = _without_later_changes(there, here)
-        yield from _differences(there, here, name, is_exact, where)
+        if is_exact and _were_wrapped_alike(peer, local, name):
+            peer_part, local_part = _without_later_changes(peer_part, local_part)
+        yield from _differences(peer_part, local_part, name, is_exact, peer_label)
 
 
-def _were_wrapped_alike(theirs: Mapping[str, object], own: Mapping[str, object], name: str) -> bool:
+def _were_wrapped_alike(peer: Mapping[str, object], local: Mapping[str, object], name: str) -> bool:
     """Return whether both modules had equally many parameters when they were wrapped.
 
     The DDP wrapper's state has a string, "which", with one digit per parameter (engine/reducer.py).
     """
-    match theirs.get(f"{name}.trained"), own.get(f"{name}.trained"):
-        case {"which": str(there)}, {"which": str(here)}:
-            return len(there) == len(here)
+    match peer.get(f"{name}.trained"), local.get(f"{name}.trained"):
+        case {"which": str(peer_digits)}, {"which": str(local_digits)}:
+            return len(peer_digits) == len(local_digits)
     return False
 
 
-def _without_later_changes(theirs: object, own: object) -> tuple[object, object]:
+def _without_later_changes(peer: object, local: object) -> tuple[object, object]:
     """Return two modules' states without the names that training may have added or replaced.
 
     Pruning renames a weight, and a forward pass may register a mask. This member's script has not
     run that code yet. The module's wrapper compares the names again at the first forward pass.
     """
-    if not isinstance(theirs, Mapping) or not isinstance(own, Mapping):
-        return theirs, own
+    if not isinstance(peer, Mapping) or not isinstance(local, Mapping):
+        return peer, local
     # A layer counts as changed if the peer has a name in it that this member lacks. In such a layer
     # only the names that both have are compared.
-    changed_layers = {_layer_of(key) for key in theirs if key not in own}
-    kept = [key for key in own if key in theirs or _layer_of(key) not in changed_layers]
-    return {key: theirs[key] for key in kept if key in theirs}, {key: own[key] for key in kept}
+    changed_layers = {_layer_of(key) for key in peer if key not in local}
+    kept = [key for key in local if key in peer or _layer_of(key) not in changed_layers]
+    return {key: peer[key] for key in kept if key in peer}, {key: local[key] for key in kept}
 
 
 def _layer_of(key: object) -> str:
@@ -117,49 +116,51 @@ def _layer_of(key: object) -> str:
 
 
 def _differences(
-    theirs: object, own: object, path: str, is_exact: bool, where: str
+    peer: object, local: object, path: str, is_exact: bool, peer_label: str
 ) -> Iterator[str]:
     """Yield a sentence for each difference. With `is_exact`, both must have the same names."""
-    if isinstance(own, torch.Tensor):
-        mine = _describe_own(own)
-        there = _describe_theirs(theirs)
-        if there != mine and (is_exact or not _has_grown(theirs, own)):
-            yield f"{path} is a {mine} here and a {there} {where}"
-    elif isinstance(own, Mapping) and isinstance(theirs, Mapping):
+    if isinstance(local, torch.Tensor):
+        local_text = _describe_local(local)
+        peer_text = _describe_peer(peer)
+        if peer_text != local_text and (is_exact or not _has_grown(peer, local)):
+            yield f"{path} is a {local_text} here and a {peer_text} {peer_label}"
+    elif isinstance(local, Mapping) and isinstance(peer, Mapping):
         if is_exact:
-            yield from (f"{join(path, key)} is missing {where}" for key in own if key not in theirs)
-            yield from (f"{join(path, key)} is unknown here" for key in theirs if key not in own)
-        for key, value in own.items():
-            if key in theirs and not str(key).endswith(_EXTRA_STATE):
-                yield from _differences(theirs[key], value, join(path, key), is_exact, where)
-    elif isinstance(own, list | tuple) and isinstance(theirs, list | tuple):
-        if is_exact and len(own) != len(theirs):
-            yield f"{path} has {len(own)} elements here and {len(theirs)} {where}"
-        for index, (their_item, own_item) in enumerate(zip(theirs, own, strict=False)):
-            yield from _differences(their_item, own_item, join(path, index), is_exact, where)
-    elif isinstance(own, Mapping) or (
-        is_exact and isinstance(theirs, TensorNode | Sharded | Mapping)
+            yield from (
+                f"{join(path, key)} is missing {peer_label}" for key in local if key not in peer
+            )
+            yield from (f"{join(path, key)} is unknown here" for key in peer if key not in local)
+        for key, value in local.items():
+            if key in peer and not str(key).endswith(_EXTRA_STATE):
+                yield from _differences(peer[key], value, join(path, key), is_exact, peer_label)
+    elif isinstance(local, list | tuple) and isinstance(peer, list | tuple):
+        if is_exact and len(local) != len(peer):
+            yield f"{path} has {len(local)} elements here and {len(peer)} {peer_label}"
+        for index, (peer_item, local_item) in enumerate(zip(peer, local, strict=False)):
+            yield from _differences(peer_item, local_item, join(path, index), is_exact, peer_label)
+    elif isinstance(local, Mapping) or (
+        is_exact and isinstance(peer, TensorNode | Sharded | Mapping)
     ):
-        yield f"{path} is a {type(own).__name__} here and a {_describe_theirs(theirs)} {where}"
+        yield f"{path} is a {type(local).__name__} here and a {_describe_peer(peer)} {peer_label}"
 
 
-def _has_grown(theirs: object, own: torch.Tensor) -> bool:
+def _has_grown(peer: object, local: torch.Tensor) -> bool:
     """Return whether the peer's tensor could be this member's with more rows appended."""
-    if not isinstance(theirs, TensorNode) or is_sharded(own):
+    if not isinstance(peer, TensorNode) or is_sharded(local):
         return False
-    if own.numel() == 0:
+    if local.numel() == 0:
         return True
-    has_same_rows = len(theirs.shape) == own.dim() and theirs.shape[1:] == tuple(own.shape[1:])
+    has_same_rows = len(peer.shape) == local.dim() and peer.shape[1:] == tuple(local.shape[1:])
     # Slices are compared, because a scalar has no `shape[0]`.
-    is_longer = theirs.shape[:1] > tuple(own.shape[:1])
-    return has_same_rows and is_longer and theirs.dtype == dtype_name(own.dtype)
+    is_longer = peer.shape[:1] > tuple(local.shape[:1])
+    return has_same_rows and is_longer and peer.dtype == dtype_name(local.dtype)
 
 
-def _describe_own(own: torch.Tensor) -> str:
-    if is_sharded(own):
-        return str(Sharded(sharded_node(own), _describe_own(local_of(own))))
-    return f"{dtype_name(own.dtype)} tensor of shape {tuple(own.shape)}"
+def _describe_local(local: torch.Tensor) -> str:
+    if is_sharded(local):
+        return str(Sharded(sharded_node(local), _describe_local(local_of(local))))
+    return f"{dtype_name(local.dtype)} tensor of shape {tuple(local.shape)}"
 
 
-def _describe_theirs(theirs: object) -> str:
-    return str(theirs) if isinstance(theirs, TensorNode | Sharded) else type(theirs).__name__
+def _describe_peer(peer: object) -> str:
+    return str(peer) if isinstance(peer, TensorNode | Sharded) else type(peer).__name__

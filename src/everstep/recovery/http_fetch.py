@@ -1,12 +1,9 @@
-"""The joiner's side of a transfer over HTTP. It fetches one state from all its donors at once.
+"""Fetches the job's state over HTTP for a group that joins, from all its donors at once.
 
-A *joiner* is a replica group that enters the running job. Its *donors* are the members that send it
-the state, cut into *chunks*. Each chunk has a checksum, its *digest*. The state that a donor offers
-is its *snapshot*, and a *manifest* describes that state's structure.
-
-http_transport.py is the donor's side, and lists the requests. chunk_plan.py decides which donor is
-asked for which chunks. Where donors differ, the bytes of the *primary* donor count. The chunks are
-written into an `Arrival` (arrival.py), which holds the joiner's memory for the state.
+A *donor* is a member that sends the state. http_transport.py is its side, and lists the requests.
+chunk_plan.py decides which donor is asked for which chunks. Where donors differ, the bytes of the
+*primary* donor count. The chunks are written into an `Arrival` (arrival.py), which holds the
+joining group's memory for the state.
 """
 
 import contextlib
@@ -47,9 +44,9 @@ RETRY_S = 0.05
 STALL_S = 15.0
 OFFER_S = 60.0
 # The interval at which an idle donor's thread polls for work, and for a slow donor to replace.
-LOOK_S = 0.02
+POLL_S = 0.02
 # The interval at which the training thread wakes, so that Python can run signal handlers.
-_SIGNALS_S = 0.5
+_SIGNAL_POLL_S = 0.5
 
 log = logging.getLogger("everstep.recovery")
 
@@ -102,8 +99,8 @@ class Fetch:
         self._layout: Manifest | None = None
         # For each donor that was dropped, the error that caused it.
         self._errors: list[EverstepError | RemoteProtocolError] = []
-        # This is an unexpected exception from a donor's thread. `run` raises it.
-        self._fault: Exception | None = None
+        # `run` raises this, if a donor's thread has set it.
+        self._unexpected_error: Exception | None = None
         self._is_aborted = False
         self._is_over = False
 
@@ -129,15 +126,15 @@ class Fetch:
         try:
             for donor in self._donors:
                 thread = threading.Thread(
-                    target=self._work, args=(donor,), name="everstep-fetch", daemon=True
+                    target=self._run_donor, args=(donor,), name="everstep-fetch", daemon=True
                 )
                 thread.start()
                 threads.append(thread)
             with self._changed:
                 while not (self._is_over or self._is_complete):
-                    self._changed.wait(_SIGNALS_S)
+                    self._changed.wait(_SIGNAL_POLL_S)
         finally:
-            self._shut()
+            self._end_fetch()
             # After this no thread touches the arrival's memory any more.
             for thread in threads:
                 thread.join()
@@ -146,58 +143,58 @@ class Fetch:
             if self._is_aborted:
                 raise StepInterrupted(f"fetching live state from {self._donors[0].url} was aborted")
             if not self._is_complete:
-                raise self._fault or _worst_of(self._errors)
+                raise self._unexpected_error or _most_severe(self._errors)
             return self._arrival.state()
         finally:
             # An error's traceback refers to this object. So drop the errors and the state here, or
             # that reference cycle would keep the state's memory alive.
             self._errors = []
-            self._fault = None
+            self._unexpected_error = None
             self._arrival.discard()
 
     def abort(self) -> None:
         """Make `run` raise StepInterrupted now, or as soon as it is called."""
         self._is_aborted = True
-        self._shut()
+        self._end_fetch()
 
     def list_fds(self) -> list[int]:
         """List the sockets for the fork guard.
 
         This takes no lock, since in a forked child the lock's holder may not exist.
         """
-        ends = [
-            end for donor in self._donors for end in (donor.call, donor.sock) if end is not None
+        sockets = [
+            sock for donor in self._donors for sock in (donor.call, donor.sock) if sock is not None
         ]
-        return [end.fileno() for end in ends if end.fileno() >= 0]
+        return [sock.fileno() for sock in sockets if sock.fileno() >= 0]
 
     @property
     def _is_complete(self) -> bool:
         return self._plan is not None and self._plan.is_complete
 
-    def _shut(self) -> None:
+    def _end_fetch(self) -> None:
         """End the fetch. Shut down all connections, and wake the donors' threads."""
         with self._changed:
             self._is_over = True
             for donor in self._donors:
-                _cut(donor)
+                _shut_down_socket(donor)
             self._changed.notify_all()
 
     # ---- a donor's thread
 
-    def _work(self, donor: _Donor) -> None:
+    def _run_donor(self, donor: _Donor) -> None:
         try:
             while not (self._is_over or self._is_complete or donor.is_lost):
                 self._use_connection(donor)
         except (EverstepError, RemoteProtocolError) as error:
-            self._lose(donor, error)
+            self._drop_donor(donor, error)
         except http.client.HTTPException as error:
-            self._lose(
+            self._drop_donor(
                 donor, RemoteProtocolError(f"{donor.url} does not speak our HTTP: {error!r}")
             )
         except Exception as error:
             # Nothing may escape this thread. `run` raises the error on the training thread.
-            self._fault = self._fault or error
-            self._shut()
+            self._unexpected_error = self._unexpected_error or error
+            self._end_fetch()
         finally:
             self._disconnect(donor)
 
@@ -225,38 +222,38 @@ class Fetch:
         """Connect to the donor, and ask it for chunks and digests until the fetch is over."""
         connection = self._connect(donor)
         if donor.manifest is None:
-            self._admit(donor, *self._manifest(donor, connection))
+            self._add_manifest(donor, *self._await_manifest(donor, connection))
         while (work := self._next_work(donor)) is not None:
             chunks = work.chunks
-            what = "digests" if work.is_check else "chunks"
+            resource = "digests" if work.is_check else "chunks"
             # The answer has a digest for each chunk. Unless this is a check, it has the bytes too.
             size = len(chunks) * DIGEST_BYTES
             if not work.is_check:
                 size += self._arrival.chunks.size(chunks.start, chunks.stop)
-            path = f"/{donor.snapshot_id}/{what}/{chunks.start}-{chunks.stop}"
-            answer = _ask(connection, path, size)
-            if answer.status != http.HTTPStatus.OK:
+            path = f"/{donor.snapshot_id}/{resource}/{chunks.start}-{chunks.stop}"
+            response = _get(connection, path, size)
+            if response.status != http.HTTPStatus.OK:
                 raise RecoveryFailed(f"{donor.url} has withdrawn the state")
-            if answer.length != size:
+            if response.length != size:
                 raise RemoteProtocolError(
-                    f"{donor.url} sends {answer.length} bytes instead of {size}"
+                    f"{donor.url} sends {response.length} bytes instead of {size}"
                 )
             if work.is_check:
-                self._check(donor, answer, chunks)
+                self._check_digests(donor, response, chunks)
             else:
-                self._receive(donor, answer, chunks)
+                self._receive(donor, response, chunks)
 
     def _connect(self, donor: _Donor) -> http.client.HTTPConnection:
         """Return a connection whose two ends have proved that they know the job token."""
         try:
-            place = urlsplit(donor.url)
-            connection = http.client.HTTPConnection(place.hostname or "", place.port)
+            url = urlsplit(donor.url)
+            connection = http.client.HTTPConnection(url.hostname or "", url.port)
         except ValueError as error:
             raise RecoveryFailed(f"the donor's address is {donor.url!r}: {error}") from error
         try:
             donor.call = Call((connection.host, connection.port), self._badge)
             sock = complete(
-                donor.call, time.monotonic() + self._stall_s, lambda: self._check_wanted(donor)
+                donor.call, time.monotonic() + self._stall_s, lambda: self._raise_if_cut_off(donor)
             )
         except NotProven as error:
             raise RecoveryFailed(
@@ -265,48 +262,48 @@ class Fetch:
         with self._changed:
             donor.sock = sock
             donor.call = None
-            self._check_wanted(donor)
+            self._raise_if_cut_off(donor)
         sock.settimeout(self._stall_s)
         connection.sock = sock
         return connection
 
-    def _check_wanted(self, donor: _Donor) -> None:
+    def _raise_if_cut_off(self, donor: _Donor) -> None:
         if self._is_over or donor.is_lost:
             raise ConnectionAbortedError("cut off")
 
-    def _manifest(
+    def _await_manifest(
         self, donor: _Donor, connection: http.client.HTTPConnection
     ) -> tuple[Manifest, str]:
         """Wait until the donor offers the state. Return its manifest and its snapshot's id."""
         limits = Limits()
-        give_up_at = time.monotonic() + self._offer_s
+        deadline = time.monotonic() + self._offer_s
         while True:
-            answer = _ask(connection, "/manifest", limits.manifest_bytes)
-            if answer.status != http.HTTPStatus.NOT_FOUND:
+            response = _get(connection, "/manifest", limits.manifest_bytes)
+            if response.status != http.HTTPStatus.NOT_FOUND:
                 break
-            if time.monotonic() >= give_up_at:
+            if time.monotonic() >= deadline:
                 raise RecoveryFailed(f"{donor.url} does not offer the state")
             # The pause avoids a busy loop with a donor that answers without waiting for an offer.
             with self._changed:
-                self._changed.wait_for(lambda: self._is_over, LOOK_S)
-        if answer.status != http.HTTPStatus.OK:
-            raise RemoteProtocolError(f"{donor.url} answers with status {answer.status}")
+                self._changed.wait_for(lambda: self._is_over, POLL_S)
+        if response.status != http.HTTPStatus.OK:
+            raise RemoteProtocolError(f"{donor.url} answers with status {response.status}")
         # The body consists of a digest of the rest, the snapshot's id, and the manifest.
-        body = _read(answer, answer.length or 0)
+        body = _read(response, response.length or 0)
         if xxhash.xxh3_64_digest(body[DIGEST_BYTES:]) != body[:DIGEST_BYTES]:
             raise ConnectionError("the manifest arrived damaged")
-        begin = DIGEST_BYTES + ID_BYTES
-        return decode(body[begin:], limits), body[DIGEST_BYTES:begin].hex()
+        manifest_start = DIGEST_BYTES + ID_BYTES
+        return decode(body[manifest_start:], limits), body[DIGEST_BYTES:manifest_start].hex()
 
-    def _receive(self, donor: _Donor, answer: http.client.HTTPResponse, chunks: range) -> None:
+    def _receive(self, donor: _Donor, response: http.client.HTTPResponse, chunks: range) -> None:
         """Read the chunks into the arrival, and compare each with the digest that follows it."""
         for chunk in chunks:
             computed = xxhash.xxh3_64()
             for piece in blocks_of(self._arrival.chunk(chunk)):
-                _fill(answer, piece)
+                _read_into(response, piece)
                 computed.update(piece)
             digest = computed.digest()
-            if _read(answer, DIGEST_BYTES) == digest:
+            if _read(response, DIGEST_BYTES) == digest:
                 self._arrival.filled(chunk)
                 self._note_intact(donor, chunk, digest)
             else:
@@ -335,17 +332,21 @@ class Fetch:
                     f"chunk {chunk} from {donor.url} arrived damaged, and so did those before it"
                 )
 
-    def _check(self, donor: _Donor, answer: http.client.HTTPResponse, chunks: range) -> None:
+    def _check_digests(
+        self, donor: _Donor, response: http.client.HTTPResponse, chunks: range
+    ) -> None:
         """Verify chunks from other donors, or from our own state, by the primary's digests."""
         plan = self._plan
         assert plan is not None
         for chunk in chunks:
             # Our digest comes first, so that it is computed while the donor computes its own.
             digest = plan.digests.get(chunk) or self._arrival.own_digest(chunk)
-            truth = _read(answer, DIGEST_BYTES)
+            primary_digest = _read(response, DIGEST_BYTES)
             with self._changed:
                 donor.failures = 0
-                is_done = plan.checked(donor.number, chunk, digest, truth, time.monotonic())
+                is_done = plan.checked(
+                    donor.number, chunk, digest, primary_digest, time.monotonic()
+                )
                 self._note_progress(chunk, is_done)
 
     def _note_progress(self, chunk: int, is_done: bool) -> None:
@@ -358,10 +359,10 @@ class Fetch:
 
     # ---- what the donors' threads share
 
-    def _admit(self, donor: _Donor, manifest: Manifest, snapshot_id: str) -> None:
+    def _add_manifest(self, donor: _Donor, manifest: Manifest, snapshot_id: str) -> None:
         """Record a donor's manifest. The first donor to send one becomes the primary."""
         with self._changed:
-            self._check_wanted(donor)
+            self._raise_if_cut_off(donor)
             donor.manifest = manifest
             donor.snapshot_id = snapshot_id
             if self._plan is None or self._layout is None:
@@ -371,13 +372,13 @@ class Fetch:
                 # The joiner seems to have these chunks already, judging by their first bytes.
                 held = [chunk for chunk in wanted if self._arrival.may_have(chunk)]
                 self._plan = ChunkPlan(wanted, len(self._donors), held)
-                self._appoint(donor)
+                self._make_primary(donor)
             elif not manifest.is_laid_out_as(self._layout):
                 raise RecoveryFailed(f"{donor.url} offers a state of another layout")
             elif self._donors[self._plan.primary].is_lost:
-                self._appoint(donor)
+                self._make_primary(donor)
 
-    def _appoint(self, donor: _Donor) -> None:
+    def _make_primary(self, donor: _Donor) -> None:
         """Make the donor the primary. Fetched chunks are kept if they match its digests."""
         assert self._plan is not None
         assert donor.manifest is not None
@@ -391,16 +392,16 @@ class Fetch:
         assert plan is not None
         with self._changed:
             while not (self._is_over or plan.is_complete):
-                self._check_wanted(donor)
+                self._raise_if_cut_off(donor)
                 now = time.monotonic()
                 if (work := plan.claim(donor.number, now)) is not None:
                     return work
-                if (slow := plan.slow_beside(donor.number, now)) is not None:
+                if (slow := plan.find_slow_donor(donor.number, now)) is not None:
                     error = RecoveryFailed(
                         f"{self._donors[slow].url} is slow; others fetch what it was asked for"
                     )
-                    self._lose(self._donors[slow], error)
-                self._changed.wait(LOOK_S)
+                    self._drop_donor(self._donors[slow], error)
+                self._changed.wait(POLL_S)
             return None
 
     def _disconnect(self, donor: _Donor) -> None:
@@ -412,7 +413,7 @@ class Fetch:
                 self._plan.give_back(donor.number)
             self._changed.notify_all()
 
-    def _lose(self, donor: _Donor, error: EverstepError | RemoteProtocolError) -> None:
+    def _drop_donor(self, donor: _Donor, error: EverstepError | RemoteProtocolError) -> None:
         """Drop the donor for good. End the fetch if none is left, or if the state does not fit."""
         with self._changed:
             # A complete state keeps its primary, even if that donor is lost now.
@@ -421,20 +422,20 @@ class Fetch:
             donor.is_lost = True
             self.report.lost[donor.url] = str(error)
             self._errors.append(error)
-            _cut(donor)
-            left = [other for other in self._donors if not other.is_lost]
-            if not left or isinstance(error, StateMismatch):
-                self._shut()
+            _shut_down_socket(donor)
+            remaining = [other for other in self._donors if not other.is_lost]
+            if not remaining or isinstance(error, StateMismatch):
+                self._end_fetch()
                 return
             # Log only the error's text, so that no log handler keeps the error's traceback alive.
             log.warning("recovery: %s serves no more: %s", donor.url, str(error))
-            heirs = [other for other in left if other.manifest is not None]
+            successors = [other for other in remaining if other.manifest is not None]
             # If no other donor has sent its manifest yet, the next to do so is the primary.
-            if self._plan is not None and self._plan.primary == donor.number and heirs:
-                self._appoint(heirs[0])
+            if self._plan is not None and self._plan.primary == donor.number and successors:
+                self._make_primary(successors[0])
 
 
-def _cut(donor: _Donor) -> None:
+def _shut_down_socket(donor: _Donor) -> None:
     """Shut down the donor's connection.
 
     The caller holds the lock. Otherwise the socket could be closed, and its number reused.
@@ -444,33 +445,33 @@ def _cut(donor: _Donor) -> None:
             donor.sock.shutdown(socket.SHUT_RDWR)
 
 
-def _ask(
+def _get(
     connection: http.client.HTTPConnection, path: str, bytes_max: int
 ) -> http.client.HTTPResponse:
     connection.request("GET", path)
-    answer = connection.getresponse()
-    if answer.length is None or answer.length > bytes_max:
+    response = connection.getresponse()
+    if response.length is None or response.length > bytes_max:
         raise RemoteProtocolError(
-            f"an answer of {answer.length} bytes; at most {bytes_max} are accepted"
+            f"an answer of {response.length} bytes; at most {bytes_max} are accepted"
         )
-    if answer.status != http.HTTPStatus.OK:
+    if response.status != http.HTTPStatus.OK:
         # Discard the body, so that the connection can take the next request.
-        answer.read()
-    return answer
+        response.read()
+    return response
 
 
-def _fill(answer: http.client.HTTPResponse, buffer: memoryview) -> None:
-    if answer.readinto(buffer) != len(buffer):
+def _read_into(response: http.client.HTTPResponse, buffer: memoryview) -> None:
+    if response.readinto(buffer) != len(buffer):
         raise ConnectionResetError("the connection was closed in the middle")
 
 
-def _read(answer: http.client.HTTPResponse, size: int) -> bytes:
+def _read(response: http.client.HTTPResponse, size: int) -> bytes:
     data = bytearray(size)
-    _fill(answer, memoryview(data))
+    _read_into(response, memoryview(data))
     return bytes(data)
 
 
-def _worst_of(errors: "list[EverstepError | RemoteProtocolError]") -> Exception:
+def _most_severe(errors: "list[EverstepError | RemoteProtocolError]") -> Exception:
     """Choose the error to raise from the reasons why the donors were lost."""
     for kind in (StateMismatch, ConfigError, RemoteProtocolError):
         for error in errors:

@@ -1,8 +1,8 @@
 """The default transport for live state, over HTTP. This file is the donor's side.
 
-A *joiner* is a replica group that enters the running job, and a *donor* is a member that sends it
-the state: a *manifest* of its structure, the tensors' bytes in *chunks*, and their *digests*
-(checksums). A joiner fetches from all donors at once (http_fetch.py), with these requests:
+A *donor* is a member that sends the state to a *joiner*, a replica group that enters the running
+job. It sends a manifest of the state's structure, the tensors' bytes in chunks, and a digest of
+each chunk. A joiner fetches from all donors at once (http_fetch.py), with these requests:
 
     GET /manifest                     200 an xxh3_64, the snapshot's id, and the manifest
                                       404 nothing is offered yet
@@ -27,7 +27,7 @@ import threading
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
-from typing import Any
+from typing import Any, NamedTuple
 
 import xxhash
 
@@ -48,13 +48,18 @@ STALL_S = 60.0
 OFFER_S = 1.0
 # Digests are sent in batches of this size, so the joiner compares some while more are computed.
 DIGESTS_AT_ONCE = 8
-_JOIN_S = 5.0
+_THREAD_JOIN_S = 5.0
 _LOCAL_SEND_BYTES = 512 << 10
 _CHUNKS_PATH = re.compile(
     r"/(?P<id>[0-9a-f]{16})/(?P<what>chunks|digests)/(?P<first>\d{1,15})-(?P<end>\d{1,15})"
 )
 
 log = logging.getLogger("everstep.recovery")
+
+
+class _Offer(NamedTuple):
+    key: str
+    snapshot: Snapshot
 
 
 class HttpTransport:
@@ -71,8 +76,7 @@ class HttpTransport:
         self._token = b""
         # This guards the offer and the joiners.
         self._changed = threading.Condition()
-        # An offer consists of the transfer's key and the snapshot.
-        self._offer: tuple[str, Snapshot] | None = None
+        self._offer: _Offer | None = None
         # The snapshots of `lend`, by key. They are served in addition to the offer.
         self._loans: dict[str, Snapshot] = {}
         # Maps each joiner's connection to the key that it may ask for, and its serving thread.
@@ -88,7 +92,7 @@ class HttpTransport:
 
     def open(self, place: Place) -> str:
         try:
-            family = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)[0][0]
+            family, *_ = socket.getaddrinfo(place.host, 0, type=socket.SOCK_STREAM)[0]
             self._listener = socket.create_server((place.host, 0), family=family, backlog=128)
         except (OSError, UnicodeError) as error:
             # A malformed host name raises UnicodeError.
@@ -105,15 +109,15 @@ class HttpTransport:
 
     def offer(self, snapshot: Snapshot, transfers: Sequence[Transfer]) -> None:
         # All transfers of one offer have the same key.
-        self._replace((transfers[0].key, snapshot))
+        self._replace_offer(_Offer(transfers[0].key, snapshot))
 
     def withdraw(self, key: str) -> None:
-        if self._offer is not None and self._offer[0] == key:
-            self._replace(None)
+        if self._offer is not None and self._offer.key == key:
+            self._replace_offer(None)
         with self._changed:
             if key in self._loans:
                 self._loans.pop(key).revoke()
-                self._cut(lambda other: other == key)
+                self._disconnect(lambda other: other == key)
 
     def lend(self, key: str, snapshot: Snapshot) -> None:
         """Serve this snapshot under `key` until it is withdrawn. Other snapshots stay available."""
@@ -123,7 +127,7 @@ class HttpTransport:
 
     def is_asked_for(self, key: str) -> bool:
         """Return whether a joiner is connected for this key. This takes no lock."""
-        return any(asked == key for asked, _ in tuple(self._joiners.values()))
+        return any(joiner_key == key for joiner_key, _ in tuple(self._joiners.values()))
 
     def read(self, address: str, key: str, arrival: Arrival) -> Fetch:
         """Return a fetch of what one donor lends under this key. It writes into `arrival`."""
@@ -136,7 +140,7 @@ class HttpTransport:
 
     def close(self) -> None:
         self._is_closed = True
-        self._replace(None)
+        self._replace_offer(None)
         for key in tuple(self._loans):
             self.withdraw(key)
         if self._listener is None or self._gate is None:
@@ -145,13 +149,13 @@ class HttpTransport:
             self._listener.shutdown(socket.SHUT_RDWR)  # wakes the acceptor
         # `open` may have failed to start it.
         if self._acceptor.is_alive():
-            self._acceptor.join(_JOIN_S)
+            self._acceptor.join(_THREAD_JOIN_S)
         self._gate.close()
         with self._changed:
             threads = [thread for _, thread in self._joiners.values()]
-            self._cut(lambda _: True)
+            self._disconnect(lambda _: True)
         for thread in threads:
-            thread.join(_JOIN_S)
+            thread.join(_THREAD_JOIN_S)
         self._unguard()
 
     def offered(self, key: str, wait_s: float = 0.0) -> Snapshot | None:
@@ -161,8 +165,8 @@ class HttpTransport:
             return self._snapshot_for(key)
 
     def _snapshot_for(self, key: str) -> Snapshot | None:
-        if self._offer is not None and self._offer[0] == key:
-            return self._offer[1]
+        if self._offer is not None and self._offer.key == key:
+            return self._offer.snapshot
         return self._loans.get(key)
 
     def list_fds(self) -> list[int]:
@@ -175,24 +179,23 @@ class HttpTransport:
             fds += self._gate.fds()
         return [fd for fd in fds if fd >= 0]
 
-    def _replace(self, offer: tuple[str, Snapshot] | None) -> None:
+    def _replace_offer(self, offer: _Offer | None) -> None:
         """Replace the offer, and disconnect the old offer's readers: its tensors may change now."""
         with self._changed:
             old_offer = self._offer
             self._offer = offer
             if old_offer is not None:
-                old_key, old_snapshot = old_offer
-                old_snapshot.revoke()
-                self._cut(lambda key: key == old_key)
+                old_offer.snapshot.revoke()
+                self._disconnect(lambda key: key == old_offer.key)
             self._changed.notify_all()
 
-    def _cut(self, is_meant: Callable[[str], bool]) -> None:
-        """Shut down each joiner's connection for which `is_meant(key)` returns True.
+    def _disconnect(self, matches: Callable[[str], bool]) -> None:
+        """Shut down each joiner's connection for which `matches(key)` returns True.
 
         The caller holds the lock. Otherwise a socket could be closed, and its number reused.
         """
         for sock, (key, _) in self._joiners.items():
-            if is_meant(key):
+            if matches(key):
                 with contextlib.suppress(OSError):
                     sock.shutdown(socket.SHUT_RDWR)
 
@@ -201,9 +204,9 @@ class HttpTransport:
         while not self._is_closed:
             next_s = self._gate.next_s()
             wait_for([self._gate], STALL_S if next_s is None else next_s)
-            # `about` is the key that the joiner has named in the handshake.
-            for sock, about in self._gate.admit():
-                self._admit(sock, about.decode(errors="replace"))
+            # The joiner has named the key in the handshake.
+            for sock, key in self._gate.admit():
+                self._admit(sock, key.decode(errors="replace"))
 
     def _admit(self, sock: socket.socket, key: str) -> None:
         thread = threading.Thread(
@@ -226,9 +229,9 @@ class HttpTransport:
     def _serve(self, sock: socket.socket, key: str) -> None:
         """Answer one joiner's requests. Each connection runs this on a thread of its own."""
         try:
-            suit_one_host(sock)
+            tune_if_same_host(sock)
             # The constructor answers requests until the connection ends.
-            _Requests(sock, key, self)
+            _RequestHandler(sock, key, self)
         except OSError as error:
             # This is normal: a joiner that fetches in pieces (pieces.py) disconnects in every step.
             log.debug("recovery: the connection of a joiner ended: %s", error)
@@ -238,7 +241,7 @@ class HttpTransport:
                 sock.close()
 
 
-class _Requests(BaseHTTPRequestHandler):
+class _RequestHandler(BaseHTTPRequestHandler):
     """Answers one joiner until its connection ends. It serves only the snapshot under `key`."""
 
     protocol_version = "HTTP/1.1"
@@ -254,18 +257,18 @@ class _Requests(BaseHTTPRequestHandler):
         if self.path == "/manifest":
             self._send_manifest()
             return
-        asked = _CHUNKS_PATH.fullmatch(self.path)
-        if asked is None:
-            self._send_head(HTTPStatus.BAD_REQUEST, 0)
+        request = _CHUNKS_PATH.fullmatch(self.path)
+        if request is None:
+            self._send_header_lines(HTTPStatus.BAD_REQUEST, 0)
             return
         snapshot = self._transport.offered(self._key)
-        if snapshot is None or snapshot.id != asked["id"]:
-            self._send_head(HTTPStatus.GONE, 0)
+        if snapshot is None or snapshot.id != request["id"]:
+            self._send_header_lines(HTTPStatus.GONE, 0)
             return
-        chunks = range(int(asked["first"]), int(asked["end"]))
+        chunks = range(int(request["first"]), int(request["end"]))
         if not chunks or chunks.stop > snapshot.chunk_count:
-            self._send_head(HTTPStatus.BAD_REQUEST, 0)
-        elif asked["what"] == "digests":
+            self._send_header_lines(HTTPStatus.BAD_REQUEST, 0)
+        elif request["what"] == "digests":
             self._send_digests(snapshot, chunks)
         else:
             self._send_chunks(snapshot, chunks)
@@ -273,20 +276,20 @@ class _Requests(BaseHTTPRequestHandler):
     def _send_manifest(self) -> None:
         snapshot = self._transport.offered(self._key, OFFER_S)
         if snapshot is None:
-            self._send_head(HTTPStatus.NOT_FOUND, 0)
+            self._send_header_lines(HTTPStatus.NOT_FOUND, 0)
             return
         body = bytes.fromhex(snapshot.id) + snapshot.manifest_bytes
-        self._send_head(HTTPStatus.OK, DIGEST_BYTES + len(body))
+        self._send_header_lines(HTTPStatus.OK, DIGEST_BYTES + len(body))
         self.wfile.write(xxhash.xxh3_64_digest(body) + body)
 
-    def _send_head(self, status: int, length: int) -> None:
+    def _send_header_lines(self, status: int, length: int) -> None:
         self.send_response_only(status)
         self.send_header("Content-Length", str(length))
         self.end_headers()
 
     def _send_chunks(self, snapshot: Snapshot, chunks: range) -> None:
         payload_bytes = snapshot.chunks.size(chunks.start, chunks.stop)
-        self._send_head(HTTPStatus.OK, payload_bytes + len(chunks) * DIGEST_BYTES)
+        self._send_header_lines(HTTPStatus.OK, payload_bytes + len(chunks) * DIGEST_BYTES)
         for index in chunks:
             pieces = snapshot.chunk(index)
             if len(pieces) != 1:
@@ -296,14 +299,15 @@ class _Requests(BaseHTTPRequestHandler):
             for block in blocks_of(pieces):
                 computed.update(block)
                 self.wfile.write(block)
-            self._vouch(snapshot, computed.digest())
+            self._send_unless_revoked(snapshot, computed.digest())
 
     def _send_digests(self, snapshot: Snapshot, chunks: range) -> None:
-        self._send_head(HTTPStatus.OK, len(chunks) * DIGEST_BYTES)
-        for at in range(0, len(chunks), DIGESTS_AT_ONCE):
-            self._vouch(snapshot, b"".join(map(snapshot.digest, chunks[at : at + DIGESTS_AT_ONCE])))
+        self._send_header_lines(HTTPStatus.OK, len(chunks) * DIGEST_BYTES)
+        for start in range(0, len(chunks), DIGESTS_AT_ONCE):
+            batch = chunks[start : start + DIGESTS_AT_ONCE]
+            self._send_unless_revoked(snapshot, b"".join(map(snapshot.digest, batch)))
 
-    def _vouch(self, snapshot: Snapshot, digests: bytes) -> None:
+    def _send_unless_revoked(self, snapshot: Snapshot, digests: bytes) -> None:
         """Send the digests of chunks just read. Raise instead if the snapshot has been revoked."""
         if snapshot.is_revoked:
             raise ConnectionAbortedError("withdrawn in the middle")
@@ -313,7 +317,7 @@ class _Requests(BaseHTTPRequestHandler):
         log.debug("recovery: " + format, *args)
 
 
-def suit_one_host(sock: socket.socket) -> None:
+def tune_if_same_host(sock: socket.socket) -> None:
     """Tune a sending socket if its reader is on the same host.
 
     The congestion control is set to Reno, because BBR, the default of many hosts, paces its sending

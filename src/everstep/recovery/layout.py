@@ -86,16 +86,16 @@ def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]
     return msgspec.msgpack.encode(_packed(dict(state), "", 0, tensors)), tensors
 
 
-class _Unread(dict[str, torch.Tensor]):
+class _CheckOnly(dict[str, torch.Tensor]):
     """Collects the tensors for `check_travels`. This type makes `_packed_array` skip its copy."""
 
 
 def check_travels(state: Mapping[str, object]) -> None:
     """Raise ConfigError if the state cannot be sent. This copies no tensor and no large array."""
-    tensors = _Unread()
+    tensors = _CheckOnly()
     _packed(dict(state), "", 0, tensors)
     for number, (path, tensor) in enumerate(tensors.items()):
-        _place(number, path, local_of(tensor))
+        _locate(number, path, local_of(tensor))
 
 
 def join(path: str, key: object) -> str:
@@ -107,7 +107,7 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
 
     A type that MessagePack lacks is wrapped by `pack`, with a code such as TUPLE that names it.
     """
-    if depth > DEPTH_MAX - 1 and isinstance(value, _CONTAINERS):
+    if depth >= DEPTH_MAX and isinstance(value, _CONTAINERS):
         raise ConfigError(f"{path[:200]}… is nested deeper than {DEPTH_MAX}, or contains itself")
     if value is None or type(value) in (bool, float, bytes):
         return value
@@ -155,7 +155,9 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
 def _packed_items(
     items: Iterable[object], path: str, depth: int, tensors: dict[str, torch.Tensor]
 ) -> list[object]:
-    return [_packed(item, join(path, at), depth + 1, tensors) for at, item in enumerate(items)]
+    return [
+        _packed(item, join(path, index), depth + 1, tensors) for index, item in enumerate(items)
+    ]
 
 
 def _packed_dict(
@@ -192,11 +194,15 @@ def _packed_key(key: object, path: str, depth: int) -> object:
 
 
 def _checked_text(text: str, path: str) -> str:
-    if not text.isascii() and any("\ud800" <= character <= "\udfff" for character in text):
+    if not text.isascii() and any(map(_is_surrogate, text)):
         raise ConfigError(
             f"{path or 'the state'} contains text with lone surrogates, {text[:40]!r}; use bytes"
         )
     return text
+
+
+def _is_surrogate(character: str) -> bool:
+    return "\ud800" <= character <= "\udfff"
 
 
 def _check_tensor(tensor: torch.Tensor, path: str) -> None:
@@ -224,27 +230,28 @@ def _packed_array(value: object, path: str, tensors: dict[str, torch.Tensor]) ->
     """Pack a numpy array or scalar. Raise ConfigError for any other value."""
     # A numpy value can exist only if numpy has been imported.
     numpy = sys.modules.get("numpy")
-    if numpy is None or (type(value) is not numpy.ndarray and not isinstance(value, numpy.generic)):
+    if numpy is None or not (type(value) is numpy.ndarray or isinstance(value, numpy.generic)):
         raise ConfigError(f"{path} is a {type(value).__name__}; {_REMEDY}")
     array = numpy.asarray(value)
-    itemsize_max = 16 if array.dtype.kind == "c" else 8
+    is_complex = array.dtype.kind == "c"
+    itemsize_max = 16 if is_complex else 8
     if array.dtype.kind not in NUMBER_KINDS or array.dtype.itemsize > itemsize_max:
         raise ConfigError(
             f"{path} is a numpy value of dtype {array.dtype}; only numbers, bool and complex "
             "travel, so register its tolist()"
         )
-    if isinstance(tensors, _Unread):
+    if isinstance(tensors, _CheckOnly):
         return None
-    little = array.astype(array.dtype.newbyteorder("<"), copy=False)
+    little_endian = array.astype(array.dtype.newbyteorder("<"), copy=False)
     if array.nbytes > ARRAY_BYTES_MAX:
-        data = torch.from_numpy(little.flatten().view(numpy.uint8))
+        data = torch.from_numpy(little_endian.flatten().view(numpy.uint8))
         packed_data = _packed(data, join(path, "bytes"), 0, tensors)
-        return pack(LARGE_ARRAY, (little.dtype.str, array.shape, packed_data))
+        return pack(LARGE_ARRAY, (little_endian.dtype.str, array.shape, packed_data))
     is_scalar = type(value) is not numpy.ndarray
-    return pack(ARRAY, (little.dtype.str, array.shape, little.tobytes(), is_scalar))
+    return pack(ARRAY, (little_endian.dtype.str, array.shape, little_endian.tobytes(), is_scalar))
 
 
-class _Placed(msgspec.Struct, frozen=True):
+class _View(msgspec.Struct, frozen=True):
     """A tensor and the bytes of its storage that it covers."""
 
     number: int
@@ -270,18 +277,18 @@ def lay_out(
     tensor's bytes are read. Raise ConfigError with the path of a value that cannot be sent.
     """
     tree, tensors = flatten(state)
-    by_storage: dict[tuple[object, ...], list[_Placed]] = {}
+    by_storage: dict[tuple[object, ...], list[_View]] = {}
     for number, (path, tensor) in enumerate(tensors.items()):
-        placed = _place(number, path, local_of(tensor))
+        view = _locate(number, path, local_of(tensor))
         # An empty tensor gets a key of its own, since all storages without bytes have address 0.
         key: tuple[object, ...] = ("empty", number)
-        if placed.begin != placed.end:
-            key = (placed.tensor.device, placed.tensor.untyped_storage().data_ptr())
-        by_storage.setdefault(key, []).append(placed)
+        if view.begin != view.end:
+            key = (view.tensor.device, view.tensor.untyped_storage().data_ptr())
+        by_storage.setdefault(key, []).append(view)
     nodes: dict[int, TensorNode] = {}
     sources: list[torch.Tensor] = []
-    for sharing in by_storage.values():
-        for tied in _overlapping(sharing):
+    for views in by_storage.values():
+        for tied in _overlapping(views):
             sources.append(_region_of(tied, len(sources), nodes))
     sizes = tuple(source.numel() * source.element_size() for source in sources)
     in_order = tuple(nodes[number] for number in range(len(nodes)))
@@ -318,7 +325,7 @@ def _as_integers(tensor: torch.Tensor) -> torch.Tensor:
     )
 
 
-def _place(number: int, path: str, tensor: torch.Tensor) -> _Placed:
+def _locate(number: int, path: str, tensor: torch.Tensor) -> _View:
     """Find the range of bytes that the tensor covers in its storage."""
     # A lazy conjugation or negation is only a flag, which the bytes would not show.
     tensor = tensor.resolve_conj().resolve_neg()
@@ -327,30 +334,30 @@ def _place(number: int, path: str, tensor: torch.Tensor) -> _Placed:
     covered = 0
     if tensor.numel():
         covered = 1 + sum(
-            (n - 1) * stride for n, stride in zip(tensor.shape, tensor.stride(), strict=True)
+            (size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
         )
-    placed = _Placed(number, path, tensor, begin, begin + covered * tensor.element_size())
-    if covered and placed.end > tensor.untyped_storage().nbytes():
+    view = _View(number, path, tensor, begin, begin + covered * tensor.element_size())
+    if covered and view.end > tensor.untyped_storage().nbytes():
         raise ConfigError(
             f"{path} has had its storage taken away; gather it before it is registered"
         )
-    return placed
+    return view
 
 
-def _overlapping(sharing: list[_Placed]) -> list[list[_Placed]]:
+def _overlapping(views: list[_View]) -> list[list[_View]]:
     """Group the views of one storage, so that views of different groups have no byte in common."""
-    groups: list[list[_Placed]] = []
+    groups: list[list[_View]] = []
     end = -1
-    for placed in sorted(sharing, key=lambda p: (p.begin, p.number)):
-        if placed.begin < end:
-            groups[-1].append(placed)
+    for view in sorted(views, key=lambda view: (view.begin, view.number)):
+        if view.begin < end:
+            groups[-1].append(view)
         else:
-            groups.append([placed])
-        end = max(end, placed.end)
+            groups.append([view])
+        end = max(end, view.end)
     return groups
 
 
-def _region_of(tied: list[_Placed], region: int, nodes: dict[int, TensorNode]) -> torch.Tensor:
+def _region_of(tied: list[_View], region: int, nodes: dict[int, TensorNode]) -> torch.Tensor:
     """Make one region of overlapping views. Add them to `nodes`, and return the region's source."""
     first = tied[0]
     has_gaps = first.end - first.begin > first.tensor.numel() * first.tensor.element_size()
@@ -360,11 +367,11 @@ def _region_of(tied: list[_Placed], region: int, nodes: dict[int, TensorNode]) -
         return first.tensor
     # The region begins at this byte of the storage. Only a region of several views is aligned.
     base = first.begin if len(tied) == 1 else first.begin - first.begin % _ALIGNMENT
-    for placed in tied:
-        nodes[placed.number] = placed.node(region, base)
+    for view in tied:
+        nodes[view.number] = view.node(region, base)
     # Storages that wrap the same external buffer share their address, but may differ in size. So
     # take the one that reaches the region's end.
-    last = max(tied, key=lambda placed: placed.end)
+    last = max(tied, key=lambda view: view.end)
     return raw_view(last.tensor, base, last.end - base)
 
 

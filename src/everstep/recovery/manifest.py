@@ -1,12 +1,12 @@
-"""Defines the *manifest*, which describes a state's structure without its tensors' bytes.
+"""Defines the manifest, which describes a state's structure without its tensors' bytes.
 
-The tensors' bytes are the *payload*. It consists of regions, one after another without gaps. A
-*region* is the bytes of one tensor, or of several tensors that share memory. The byte order is
-little endian. The payload is sent in *chunks*.
+Those bytes are the payload, which is little endian and is sent in chunks. It consists of *regions*,
+one after another without gaps. A region is the bytes of one tensor, or of several that share
+memory.
 
-The *tree* is the state's nested containers and plain values, encoded as MessagePack. `pack` encodes
-the types that MessagePack lacks as extension types: references to tensors, containers other than
-dict and list, large and complex numbers, and numpy values.
+The manifest's `tree` is the state's nested containers and plain values, encoded as MessagePack.
+`pack` encodes the types that MessagePack lacks as extension types: references to tensors,
+containers other than dict and list, large and complex numbers, and numpy values.
 
 `decode` trusts nothing. Any manifest that it returns can be built, and all its tensors lie wholly
 inside their regions.
@@ -136,37 +136,42 @@ class Chunks:
         # The numbers of the regions that are not empty, and the offset of each in the payload.
         self._regions = [region for region, size in enumerate(region_bytes) if size]
         sizes = (region_bytes[region] for region in self._regions)
-        self._begins = list(itertools.accumulate(sizes, initial=0))
-        self.total_bytes = self._begins[-1]
-        # Chunk i reaches from cut i to cut i + 1.
-        self._cuts = [0]
+        self._region_starts = list(itertools.accumulate(sizes, initial=0))
+        self.total_bytes = self._region_starts[-1]
+        # The end of the payload follows as the last item, so each chunk ends where the next starts.
+        self._chunk_starts = [0]
         was_large = False
-        for begin, end in itertools.pairwise(self._begins):
+        for begin, end in itertools.pairwise(self._region_starts):
             is_large = 16 * (end - begin) >= chunk_bytes
-            overflows_chunk = end - self._cuts[-1] > chunk_bytes
-            # Begin a new chunk with this region, unless the current chunk is still empty.
-            if begin > self._cuts[-1] and (is_large or was_large or overflows_chunk):
-                self._cuts.append(begin)
+            chunk_start = self._chunk_starts[-1]
+            overflows_chunk = end - chunk_start > chunk_bytes
+            needs_new_chunk = is_large or was_large or overflows_chunk
+            is_chunk_empty = begin <= chunk_start
+            if needs_new_chunk and not is_chunk_empty:
+                self._chunk_starts.append(begin)
             # Cut a region that is longer than one chunk every `chunk_bytes`.
-            self._cuts.extend(range(self._cuts[-1] + chunk_bytes, end, chunk_bytes))
+            self._chunk_starts.extend(range(self._chunk_starts[-1] + chunk_bytes, end, chunk_bytes))
             was_large = is_large
-        self.count = len(self._cuts) if self.total_bytes else 0
-        self._cuts.append(self.total_bytes)
+        self.count = len(self._chunk_starts) if self.total_bytes else 0
+        self._chunk_starts.append(self.total_bytes)
 
     def size(self, first: int, end: int | None = None) -> int:
         """Return the size in bytes of chunk `first`, or of the chunks in `range(first, end)`."""
-        return self._cuts[first + 1 if end is None else end] - self._cuts[first]
+        if end is None:
+            end = first + 1
+        return self._chunk_starts[end] - self._chunk_starts[first]
 
     def pieces(self, index: int) -> Iterator[tuple[int, int, int]]:
         """Yield (region, begin, end) for each region in a chunk. The offsets are the region's."""
-        begin = self._cuts[index]
-        end = self._cuts[index + 1]
-        at = bisect.bisect_right(self._begins, begin) - 1
+        begin = self._chunk_starts[index]
+        end = self._chunk_starts[index + 1]
+        position = bisect.bisect_right(self._region_starts, begin) - 1
         while begin < end:
-            high = min(self._begins[at + 1], end)
-            yield self._regions[at], begin - self._begins[at], high - self._begins[at]
+            region_start, region_end = self._region_starts[position : position + 2]
+            high = min(region_end, end)
+            yield self._regions[position], begin - region_start, high - region_start
             begin = high
-            at += 1
+            position += 1
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
@@ -358,7 +363,7 @@ def _check_tensor(node: TensorNode, region_bytes: tuple[int, ...]) -> None:
         )
     # This is the index of the tensor's last element in its region.
     last = node.offset + sum(
-        (max(n, 1) - 1) * stride for n, stride in zip(node.shape, node.strides, strict=True)
+        (max(size, 1) - 1) * stride for size, stride in zip(node.shape, node.strides, strict=True)
     )
     # torch computes with the strides even if the tensor is empty.
     if (last + 1) * dtype.itemsize > _INT64_MAX:

@@ -1,17 +1,15 @@
 """Transfers a state a few chunks at a time, over several steps, while donor and joiner both train.
 
-A *joiner* is a replica group that enters the running job, and a *donor* is a member that sends it
-the state. `LiveSnapshot` is the donor's side, and `Pieces` is the joiner's.
-
-A *region* is the memory of one tensor, or of several tied ones. The regions are sent in *chunks*
-(manifest.py), each with a checksum, its *digest*. A *piece* is the part of a chunk in one region.
+`LiveSnapshot` is the side of the *donor*, the member that sends the state. `Pieces` is the side of
+the *joiner*, the group that enters the running job. A chunk may span the memory of several tensors
+(the regions of manifest.py), and a *piece* is its part in one of them.
 
 Two chunks may come from different steps, and a chunk may even be read in the middle of an update.
 The joiner detects that later, by comparing digests while the donor waits at a step's vote
 (engine/catching_up.py).
 
-A script may *offload* a tensor during a pass, which frees its storage. A chunk of such a tensor
-never counts as equal, whichever side has freed it.
+A script may offload a tensor during a pass, which frees its storage. A chunk of such a tensor never
+counts as equal, whichever side has freed it.
 """
 
 import math
@@ -44,14 +42,15 @@ CHUNK_BYTES_LEAST = 64 << 10
 SMALL_BYTES = 8 << 10
 # A donor sends this as the digest of a chunk whose storage is freed. No bytes are known to have it.
 _NO_DIGEST = bytes(DIGEST_BYTES)
+# This marks a tensor that belongs to no parameter that an optimizer updates. Those are sent last.
+NO_PARAMETER = math.inf
 
 
 class Role(NamedTuple):
     """A tensor's role in the training. Tensors are sent in the sort order of their roles."""
 
-    # The number of the parameter that the tensor belongs to, or infinity if it belongs to no
-    # parameter that an optimizer updates.
-    parameter: float = math.inf
+    # The number of the parameter that the tensor belongs to.
+    parameter: float = NO_PARAMETER
     # True for a weight, which the members compare and must keep equal. False for optimizer state.
     is_weight: bool = False
 
@@ -85,15 +84,15 @@ class LiveSnapshot(Snapshot):
             return sizes[region] > SMALL_BYTES, roles.get(sources[region].data_ptr(), Role())
 
         order = sorted(range(len(sources)), key=position)
-        moved_to = {region: number for number, region in enumerate(order)}
+        new_number = {region: number for number, region in enumerate(order)}
         # The chunk size that gives CHUNKS_WANTED chunks, raised to the next power of two.
-        share = 1 << (manifest.total_bytes // CHUNKS_WANTED).bit_length()
+        chunk_bytes = 1 << (manifest.total_bytes // CHUNKS_WANTED).bit_length()
         manifest = msgspec.structs.replace(
             manifest,
-            chunk_bytes=min(CHUNK_BYTES_MAX, max(CHUNK_BYTES_LEAST, share)),
+            chunk_bytes=min(CHUNK_BYTES_MAX, max(CHUNK_BYTES_LEAST, chunk_bytes)),
             region_bytes=tuple(sizes[region] for region in order),
             tensors=tuple(
-                msgspec.structs.replace(node, region=moved_to[node.region])
+                msgspec.structs.replace(node, region=new_number[node.region])
                 for node in manifest.tensors
             ),
         )
@@ -103,24 +102,25 @@ class LiveSnapshot(Snapshot):
         return cls(manifest, [it if it.device == gpu else it.cpu() for it in regions])
 
     def chunk(self, index: int) -> list[memoryview]:
-        # `_copies` is set if a region is on a GPU. The base class then returns a copy already.
-        if self._copies is not None:
+        # With a region on a GPU, the base class returns a copy already.
+        if self._gpu_copier is not None:
             return super().chunk(index)
         return [memoryview(b"".join(map(memory_of, self._parts(index))))]
 
     def digest(self, index: int) -> bytes:
-        if not all(_has_memory(self._regions[it]) for it, _, _ in self.chunks.pieces(index)):
+        regions = (self._regions[region] for region, _, _ in self.chunks.pieces(index))
+        if not all(map(_has_memory, regions)):
             return _NO_DIGEST
-        if self._copies is not None:
+        if self._gpu_copier is not None:
             return digest_of(super().chunk(index))
         return digest_of([memory_of(part) for part in self._parts(index)])
 
-    def _parts(self, index: int, most: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
+    def _parts(self, index: int, max_bytes: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
         """Return the same as `Snapshot._parts`, but zeros for a tensor whose storage is freed."""
         parts = []
         for region, low, high in self.chunks.pieces(index):
-            size = min(high - low, most)
-            most -= size
+            size = min(high - low, max_bytes)
+            max_bytes -= size
             if size and _has_memory(self._regions[region]):
                 parts.append(self._regions[region][low : low + size])
             elif size:
@@ -141,14 +141,12 @@ class Pieces(Arrival):
 
     A fetch may be aborted at any time. The chunks that have arrived by then stay in place.
 
-    For each of the donor's regions, the base class has the memory that receives it in `_regions`,
-    and our own region of the same layout, or None, in `_mine`. If the two are the same object, the
-    region is received *in place*. `_staging` copies to the GPU, and is None without GPU tensors.
+    A region is received *in place* if the memory that receives it is that of our own tensors.
     """
 
     def __init__(
         self,
-        own: Mapping[str, object],
+        local_state: Mapping[str, object],
         roles: Roles,
         choose: Callable[["Pieces"], Sequence[int]],
         *,
@@ -158,14 +156,14 @@ class Pieces(Arrival):
     ) -> None:
         """`choose` returns the chunks to fetch, in their order, once the manifest has come.
 
-        - `spare`: memory to reuse, from the `new_regions()` of an earlier `Pieces`.
+        - `spare` are the `new_regions()` of an earlier `Pieces`.
         - `must_fit`: if False, a tensor whose shape differs from ours is no error, and gets new
           memory. A group's own cache may have grown since the group entered the quorum.
-        - `compares`: if True, our bytes are compared with the donor's before they are overwritten,
-          to fill `changed` and `repairs`.
+        - `compares`: if True, our bytes are compared with the donor's before they are
+          overwritten, to fill `changed` and `repairs`.
         """
-        super().__init__(own, in_place=True)
-        self._own.update(spare or {})
+        super().__init__(local_state, in_place=True)
+        self._local_by_layout.update(spare or {})
         self._roles = roles
         self._choose = choose
         self._must_fit = must_fit
@@ -190,13 +188,13 @@ class Pieces(Arrival):
         assert self._manifest is not None
         self._tensors = tensors_by_region(self._manifest)
 
-    def _check(self, theirs: Mapping[str, object]) -> None:
+    def _check(self, peer_state: Mapping[str, object]) -> None:
         # A donor that cannot send its state sends `{REFUSAL: reason}` instead.
-        if REFUSAL in theirs:
-            raise NotLent(str(theirs[REFUSAL])[:WHY_CHARS_MAX])
-        self.unknown_parts = [name for name in theirs if name not in (self.expected or {})]
+        if REFUSAL in peer_state:
+            raise NotLent(str(peer_state[REFUSAL])[:WHY_CHARS_MAX])
+        self.unknown_parts = [name for name in peer_state if name not in (self.expected or {})]
         if self._must_fit:
-            super()._check(theirs)
+            super()._check(peer_state)
 
     def wanted(self) -> Sequence[int]:
         return self._choose(self)
@@ -228,13 +226,13 @@ class Pieces(Arrival):
         parts = self._parts(index)
         buffers = torch.split(buffer, [len(part) for part in parts])
         if self._compares:
-            for region, part, theirs in zip(regions, parts, buffers, strict=True):
-                self._compare(region, part.cpu(), theirs)
+            for region, part, received in zip(regions, parts, buffers, strict=True):
+                self._compare(region, part.cpu(), received)
         if self._staging is not None:
             self._staging.upload(parts, buffers)
         else:
-            for part, theirs in zip(parts, buffers, strict=True):
-                memory_of(part)[:] = memory_of(theirs)
+            for part, received in zip(parts, buffers, strict=True):
+                memory_of(part)[:] = memory_of(received)
         self.fetched.add(index)
 
     def verified(self, index: int) -> None:
@@ -275,7 +273,7 @@ class Pieces(Arrival):
         Only such a *bulk* chunk may be left for a later step. All others are fetched on entry.
         """
         return all(
-            self._regions[region] is self._mine[region] and len(self._regions[region]) > SMALL_BYTES
+            self._is_in_place(region) and len(self._regions[region]) > SMALL_BYTES
             for region, _, _ in self.chunks.pieces(index)
         )
 
@@ -295,55 +293,68 @@ class Pieces(Arrival):
         bundle stays valid too.
         """
         done = self.fetched | self.equal
-        cut_off = {self._bundle_of(index) for index in self.wanted() if index not in done}
-        return {it for it in self.fetched if self._bundle_of(it) not in cut_off} or self.fetched
+        incomplete = {self._bundle_of(index) for index in self.wanted() if index not in done}
+        whole = {index for index in self.fetched if self._bundle_of(index) not in incomplete}
+        return whole or self.fetched
 
     def _bundle_of(self, index: int) -> tuple[float, int]:
-        """Return the key of the chunk's bundle (see `lasting`): a parameter and an offset in it."""
+        """Return the key of the chunk's bundle: a parameter, and an offset in it."""
         region, low, _ = next(self.chunks.pieces(index))
         parameter = self._role_of(region).parameter
-        # Infinity means "no parameter" (see Role). Such a chunk is a bundle of its own.
-        return parameter, index if math.isinf(parameter) else low
+        if parameter == NO_PARAMETER:
+            # Such a chunk is a bundle of its own.
+            return parameter, index
+        return parameter, low
 
     def new_regions(self) -> dict[TensorsOfRegion, torch.Tensor]:
         """Return what has arrived for tensors that this member does not have yet."""
         return {
             tensors: region
-            for tensors, region, mine in zip(self._tensors, self._regions, self._mine, strict=True)
-            if region is not mine
+            for tensors, region, local in zip(
+                self._tensors, self._regions, self._local_regions, strict=True
+            )
+            if region is not local
         }
 
     def _has_memory_for(self, index: int) -> bool:
         """Return whether the script has freed no storage that the chunk lies in or is read from."""
         regions = [region for region, _, _ in self.chunks.pieces(index)]
-        tensors = [it for region in regions for it in (self._regions[region], self._mine[region])]
+        tensors = [
+            it for region in regions for it in (self._regions[region], self._local_regions[region])
+        ]
         return all(it is None or _has_memory(it) for it in tensors)
 
-    def _role_of(self, region: int) -> Role:
-        mine = self._mine[region]
-        return Role() if mine is None else self._roles.get(mine.data_ptr(), Role())
+    def _is_in_place(self, region: int) -> bool:
+        return self._regions[region] is self._local_regions[region]
 
-    def _compare(self, region: int, own: torch.Tensor, theirs: torch.Tensor) -> None:
-        is_new = self._regions[region] is not self._mine[region]
-        if not is_new and torch.equal(own, theirs):
+    def _role_of(self, region: int) -> Role:
+        local = self._local_regions[region]
+        return Role() if local is None else self._roles.get(local.data_ptr(), Role())
+
+    def _compare(self, region: int, local: torch.Tensor, received: torch.Tensor) -> None:
+        is_new = not self._is_in_place(region)
+        if not is_new and torch.equal(local, received):
             return
         self.changed.add(self._regions[region].untyped_storage().data_ptr())
         # If no module or optimizer is known, any large tensor may be a weight.
         may_be_weight = not self._roles and len(self._regions[region]) > SMALL_BYTES
         if not is_new and (may_be_weight or self._role_of(region).is_weight):
             node = self._tensors[region][0]
-            self.repairs.append(Repair(node.path, _roundings(own, theirs, DTYPES[node.dtype])))
+            self.repairs.append(Repair(node.path, _roundings(local, received, DTYPES[node.dtype])))
 
 
-def _roundings(own: torch.Tensor, theirs: torch.Tensor, dtype: torch.dtype) -> float:
+def _roundings(local: torch.Tensor, received: torch.Tensor, dtype: torch.dtype) -> float:
     """Return the `roundings` of a Repair, from the bytes of both pieces."""
-    if not dtype.is_floating_point or len(own) % dtype.itemsize:
+    if not dtype.is_floating_point or len(local) % dtype.itemsize:
         return math.inf
     # Clone the pieces, since `view(dtype)` needs an aligned offset, and a piece may not have one.
-    here, there = (piece.clone().view(dtype).double() for piece in (own, theirs))
-    largest = max(float(there.abs().max()), torch.finfo(dtype).tiny)
-    found = float((here - there).abs().max()) / largest / torch.finfo(dtype).eps
-    return math.inf if math.isnan(found) else found
+    local_values, received_values = (
+        piece.clone().view(dtype).double() for piece in (local, received)
+    )
+    largest = max(float(received_values.abs().max()), torch.finfo(dtype).tiny)
+    difference = float((local_values - received_values).abs().max())
+    roundings = difference / largest / torch.finfo(dtype).eps
+    return math.inf if math.isnan(roundings) else roundings
 
 
 def _has_memory(region: torch.Tensor) -> bool:

@@ -4,8 +4,7 @@ Each rank sends its local part, and a description of how the tensor is spread. R
 group copies from rank r of another group, which has the same part of the same tensor. The joiner
 then builds the tensor on its own mesh.
 
-The description is a ShardedNode in the *manifest*, which is the structure of a state without its
-tensors' bytes.
+The description is a ShardedNode in the state's manifest (manifest.py).
 """
 
 import sys
@@ -44,36 +43,36 @@ def sharded_node(tensor: torch.Tensor, part: int = 0) -> ShardedNode:
 class Meshes:
     """Rebuilds a peer's DTensors on the device meshes of this member's own tensors."""
 
-    def __init__(self, own: object) -> None:
+    def __init__(self, local_state: object) -> None:
         # Maps each sharding (see `_spread`) to one of our own tensors that is sharded that way.
-        self._found: dict[str, torch.Tensor] = {}
-        self._collect(own)
+        self._templates: dict[str, torch.Tensor] = {}
+        self._collect(local_state)
 
     def build(self, node: ShardedNode, local: object) -> object:
         """Return the DTensor with this local part.
 
         Raise StateMismatch if none of this member's tensors is sharded as `node` describes.
         """
-        like = self._found.get(node.spread)
-        if like is None or not isinstance(local, torch.Tensor):
+        template = self._templates.get(node.spread)
+        if template is None or not isinstance(local, torch.Tensor):
             raise StateMismatch(
                 f"the peer's state has a {node}; no tensor of this member's is spread like that"
             )
-        made: object = type(like).from_local(  # type: ignore[attr-defined]
+        tensor: object = type(template).from_local(  # type: ignore[attr-defined]
             local,
-            like.device_mesh,  # type: ignore[attr-defined]
-            like.placements,  # type: ignore[attr-defined]
+            template.device_mesh,  # type: ignore[attr-defined]
+            template.placements,  # type: ignore[attr-defined]
             # The check would be a collective, and the peer's ranks agree already.
             run_check=False,
             shape=torch.Size(node.shape),
             stride=node.strides,
         )
-        return made
+        return tensor
 
     def _collect(self, value: object) -> None:
         if is_sharded(value):
             assert isinstance(value, torch.Tensor)
-            self._found.setdefault(_spread(value), value)
+            self._templates.setdefault(_spread(value), value)
         elif isinstance(value, Mapping):
             for item in value.values():
                 self._collect(item)
@@ -95,12 +94,15 @@ def _spread(tensor: torch.Tensor) -> str:
     ranks = xxhash.xxh3_64_hexdigest(str(relative_ranks).encode())[:8]
     names = "" if mesh.mesh_dim_names is None else f" {'/'.join(mesh.mesh_dim_names)}"
     shape = "x".join(str(size) for size in mesh.mesh.shape)
-    at = mesh.get_coordinate()
+    coordinate = mesh.get_coordinate()
     placements = ", ".join(map(_placement, tensor.placements))  # type: ignore[attr-defined]
-    return f"[{placements}] on a {mesh.device_type} mesh {shape}{names} (ranks {ranks}) at {at}"
+    return (
+        f"[{placements}] on a {mesh.device_type} mesh {shape}{names} (ranks {ranks}) "
+        f"at {coordinate}"
+    )
 
 
 def _placement(placement: object) -> str:
-    known = (getattr(placement, name, None) for name in ("dim", "reduce_op", "split_factor"))
-    arguments = ", ".join(str(value) for value in known if value is not None)
+    fields = (getattr(placement, name, None) for name in ("dim", "reduce_op", "split_factor"))
+    arguments = ", ".join(str(value) for value in fields if value is not None)
     return f"{type(placement).__name__}({arguments})"

@@ -1,10 +1,9 @@
 """A state that is ready to be sent to a *joiner*, a replica group that enters the running job.
 
-A snapshot has a *manifest*, which describes the state's structure, and the tensors' bytes, which
-are cut into *chunks* (manifest.py). A *digest* is a chunk's checksum. A *region* is the bytes of
-one tensor, or of several tensors that share memory. A chunk may span several regions.
+A snapshot has a manifest, which describes the state's structure, and the tensors' bytes, which are
+cut into chunks (manifest.py). Each chunk has a digest.
 
-A snapshot copies nothing: it *lends* the live tensors. These rules keep a reader from accepting a
+A snapshot copies nothing: it lends the live tensors. These rules keep a reader from accepting a
 chunk that changed while it was read (the idea of a seqlock):
 
 - The owner revokes the snapshot before it changes any tensor.
@@ -51,7 +50,7 @@ class Snapshot:
         self.chunks = Chunks(manifest.region_bytes, manifest.chunk_bytes)
         self._regions = regions
         gpu = next((region.device for region in regions if region.is_cuda), None)
-        self._copies = None if gpu is None else SideStream(gpu)
+        self._gpu_copier = None if gpu is None else SideStream(gpu)
         self._memory = [memory_of(region) for region in regions] if gpu is None else []
         self._digests: list[bytes | None] = [None] * self.chunks.count
 
@@ -73,7 +72,10 @@ class Snapshot:
         regions = [as_bytes(source) for source in sources]
         gpu = next((region.device for region in regions if region.is_cuda), None)
         # Tensors on a second GPU are copied to the host now. Few processes use more than one GPU.
-        return cls(manifest, [r if r.device in (gpu, _CPU) else r.cpu() for r in regions])
+        return cls(
+            manifest,
+            [region if region.device in (gpu, _CPU) else region.cpu() for region in regions],
+        )
 
     def revoke(self) -> None:
         """Stop digests from being sent. The owner calls this before it changes any tensor."""
@@ -83,8 +85,8 @@ class Snapshot:
     def manifest_bytes(self) -> bytes:
         """The encoded manifest, with a *sample* for each chunk: the digest of its first bytes."""
         heads = [self._parts(index, SAMPLE_BYTES) for index in range(self.chunk_count)]
-        if self._copies is not None:
-            copied = self._copies.in_host_memory([part for head in heads for part in head])
+        if self._gpu_copier is not None:
+            copied = self._gpu_copier.in_host_memory([part for head in heads for part in head])
             heads = [[next(copied) for _ in head] for head in heads]
         samples = b"".join(sample_of([memory_of(part) for part in head]) for head in heads)
         on_gpu = tuple(number for number, region in enumerate(self._regions) if region.is_cuda)
@@ -100,27 +102,27 @@ class Snapshot:
 
     def chunk(self, index: int) -> list[memoryview]:
         """Return the chunk's bytes, as one memoryview for each region that the chunk covers."""
-        if self._copies is None:
+        if self._gpu_copier is None:
             return [
                 self._memory[region][low:high] for region, low, high in self.chunks.pieces(index)
             ]
-        return [memory_of(part) for part in self._copies.in_host_memory(self._parts(index))]
+        return [memory_of(part) for part in self._gpu_copier.in_host_memory(self._parts(index))]
 
-    def _parts(self, index: int, most: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
-        """Return the first `most` bytes of a chunk as flat uint8 views, on the CPU or the GPU."""
+    def _parts(self, index: int, max_bytes: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
+        """Return a chunk's first `max_bytes` bytes as flat uint8 views, on the CPU or the GPU."""
         parts = []
         for region, low, high in self.chunks.pieces(index):
-            if most > 0:
-                parts.append(self._regions[region][low : min(high, low + most)])
-                most -= high - low
+            if max_bytes > 0:
+                parts.append(self._regions[region][low : min(high, low + max_bytes)])
+                max_bytes -= high - low
         return parts
 
     def digest(self, index: int) -> bytes:
         """Return the chunk's xxh3_64. Check `is_revoked` before you send it."""
-        known = self._digests[index]
-        if known is None:
-            known = self._digests[index] = digest_of(self.chunk(index))
-        return known
+        digest = self._digests[index]
+        if digest is None:
+            digest = self._digests[index] = digest_of(self.chunk(index))
+        return digest
 
 
 class SideStream:
@@ -166,8 +168,8 @@ def digest_of(pieces: list[memoryview]) -> bytes:
 def blocks_of(pieces: list[memoryview]) -> Iterator[memoryview]:
     """Yield the same bytes in order, in blocks of at most BLOCK_BYTES."""
     for piece in pieces:
-        for at in range(0, len(piece), BLOCK_BYTES):
-            yield piece[at : at + BLOCK_BYTES]
+        for start in range(0, len(piece), BLOCK_BYTES):
+            yield piece[start : start + BLOCK_BYTES]
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:

@@ -50,9 +50,9 @@ class Staging:
 
     def upload(self, parts: Sequence[torch.Tensor], buffers: Sequence[torch.Tensor]) -> None:
         """Begin to copy the buffers into the parts. Do not write to the buffers afterwards."""
-        end = self._copy(parts, buffers)
+        done = self._copy(parts, buffers)
         with self._lock:
-            self._uploads.append(end)
+            self._uploads.append(done)
             oldest = self._uploads.popleft() if len(self._uploads) > UPLOADS_MAX else None
         if oldest is not None:
             oldest.synchronize()
@@ -70,5 +70,5 @@ class Staging:
             for target, source in zip(targets, sources, strict=True):
                 if target is not source:
                     target.copy_(source, non_blocking=True)
-        end: torch.cuda.Event = self._stream.record_event()
-        return end
+        done: torch.cuda.Event = self._stream.record_event()
+        return done

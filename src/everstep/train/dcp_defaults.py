@@ -11,40 +11,40 @@ import sys
 from collections.abc import Collection, Mapping
 from typing import Any
 
-PLANNERS = "torch.distributed.checkpoint.default_planner"
+PLANNER_MODULE = "torch.distributed.checkpoint.default_planner"
 
 
-def let_dcp_omit_keys(beside: str) -> None:
+def let_dcp_omit_keys(marker_key: str) -> None:
     """Make `dcp.load` skip the keys of Everstep's own state dicts that the checkpoint lacks.
 
-    A dict counts as Everstep's if it has the key `beside`.
+    A dict counts as Everstep's if it has the key `marker_key`.
 
     Nothing happens in a script that has not imported torch.distributed.checkpoint.
     """
-    planner = getattr(sys.modules.get(PLANNERS), "DefaultLoadPlanner", None)
+    planner = getattr(sys.modules.get(PLANNER_MODULE), "DefaultLoadPlanner", None)
     if planner is not None:
-        _extend(planner, beside)
+        _patch_planner(planner, marker_key)
 
 
 @functools.cache
-def _extend(planner: Any, marker: str) -> None:
+def _patch_planner(planner: Any, marker_key: str) -> None:
     """Patch the planner class. The cache keeps a repeated call from patching it again."""
-    set_up = planner.set_up_planner
+    original_set_up = planner.set_up_planner
 
-    @functools.wraps(set_up)
+    @functools.wraps(original_set_up)
     def set_up_planner(
         self: object, state_dict: Any, metadata: Any = None, *args: Any, **kwargs: Any
     ) -> None:
         if metadata is not None:
-            _drop_unsaved(state_dict, "", metadata.state_dict_metadata, marker)
-        set_up(self, state_dict, metadata, *args, **kwargs)
+            _drop_unsaved(state_dict, "", metadata.state_dict_metadata, marker_key)
+        original_set_up(self, state_dict, metadata, *args, **kwargs)
 
     planner.set_up_planner = set_up_planner
 
 
-def _drop_unsaved(state: object, prefix: str, saved: Collection[str], marker: str) -> None:
+def _drop_unsaved(state: object, prefix: str, saved: Collection[str], marker_key: str) -> None:
     """Walk the state as torch does, which names each value by its path: `manager.step`."""
-    if isinstance(state, dict) and marker in state:
+    if isinstance(state, dict) and marker_key in state:
         is_saved = {key: _is_saved(f"{prefix}{key}", saved) for key in state}
         # If the checkpoint has nothing of this state, torch is right to refuse it.
         if any(is_saved.values()):
@@ -52,10 +52,10 @@ def _drop_unsaved(state: object, prefix: str, saved: Collection[str], marker: st
                 del state[key]
     elif isinstance(state, Mapping):
         for key, value in state.items():
-            _drop_unsaved(value, f"{prefix}{key}.", saved, marker)
+            _drop_unsaved(value, f"{prefix}{key}.", saved, marker_key)
     elif isinstance(state, list):
         for index, value in enumerate(state):
-            _drop_unsaved(value, f"{prefix}{index}.", saved, marker)
+            _drop_unsaved(value, f"{prefix}{index}.", saved, marker_key)
 
 
 def _is_saved(path: str, saved: Collection[str]) -> bool:

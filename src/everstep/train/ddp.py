@@ -25,10 +25,10 @@ from everstep.engine.inner_parallelism import (
 from everstep.engine.reducer import BeforeForward as BeforeForward  # older pickles name it here
 from everstep.engine.reducer import Reducer
 from everstep.errors import ConfigError
-from everstep.train.ddp_options import read_options
+from everstep.train.ddp_options import parse_options
 from everstep.train.manager import Manager, engine_of
 
-_AVERAGED_ALL_THE_SAME = (
+_IGNORE_LIST_HAS_NO_EFFECT = (
     "%s: torch's DDP is told to ignore this parameter, but it is averaged over the replica groups "
     "like the others. Each group must hold the whole model, since a group that returns copies it "
     "from another"
@@ -68,7 +68,7 @@ class DistributedDataParallel(torch.nn.Module):
     ) -> None:
         super().__init__()
         engine = engine_of(manager, "DistributedDataParallel")
-        self._options = read_options(options, module)
+        self._options = parse_options(options, module)
         self._engine = engine
         _check_module(module, manager.backend)
         _warn_of_ignored_parameters(engine, module)
@@ -126,12 +126,12 @@ class DistributedDataParallel(torch.nn.Module):
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
         """Accumulate gradients locally. The first backward pass after the block reduces the sum."""
-        before = self._reducer.is_syncing
+        was_syncing = self._reducer.is_syncing
         self._reducer.is_syncing = False
         try:
             yield
         finally:
-            self._reducer.is_syncing = before
+            self._reducer.is_syncing = was_syncing
 
     def _set_static_graph(self) -> None:
         """Do nothing. Scripts call this on torch's class, but this class does not need it."""
@@ -148,8 +148,10 @@ class DistributedDataParallel(torch.nn.Module):
 
     def _load(self, state: dict[str, Any]) -> None:
         """Load the job's state into the module, unless the state lacks keys that the module has."""
-        own = self._save_state()
-        self._reducer.differing = sorted(state.keys() ^ own.keys()) if own.keys() - state else []
+        local_state = self._save_state()
+        has_missing_keys = bool(local_state.keys() - state)
+        differing_keys = state.keys() ^ local_state.keys()
+        self._reducer.differing = sorted(differing_keys) if has_missing_keys else []
         if self._reducer.differing:
             # The script may be about to change the module, such as by pruning. The next forward
             # pass loads the state again.
@@ -157,14 +159,17 @@ class DistributedDataParallel(torch.nn.Module):
         # `copy.copy` keeps the `_metadata` attribute that torch sets on a state_dict.
         state = copy.copy(state)
         # Set aside the entries that the module lacks. They are loaded once the script creates them.
-        self._reducer.late_entries.expect({it: state.pop(it) for it in state.keys() - own})
+        late_keys = state.keys() - local_state
+        self._reducer.late_entries.expect({key: state.pop(key) for key in late_keys})
         state.update(self._own_initial_values())
-        state.update(self._own_caches(own, state))
+        state.update(self._resized_buffers(local_state, state))
         self._load_state(state)
         self._reducer.buffers.state_replaced()
         self._reducer.is_used = False
 
-    def _own_caches(self, own: dict[str, Any], theirs: dict[str, Any]) -> dict[str, Any]:
+    def _resized_buffers(
+        self, local_state: dict[str, Any], job_state: dict[str, Any]
+    ) -> dict[str, Any]:
         """Return this group's buffers whose shape differs from the job's, such as a cached mask.
 
         The group keeps such buffers only while it is still joining with `join="run_along"`. At any
@@ -172,8 +177,12 @@ class DistributedDataParallel(torch.nn.Module):
         """
         if not self._engine.runs_along_now:
             return {}
-        buffers = dict(self.module.named_buffers()).keys() & own.keys()
-        return {name: own[name] for name in buffers if own[name].shape != theirs[name].shape}
+        buffers = dict(self.module.named_buffers()).keys() & local_state.keys()
+        return {
+            name: local_state[name]
+            for name in buffers
+            if local_state[name].shape != job_state[name].shape
+        }
 
     def _own_initial_values(self) -> dict[str, Any]:
         """Return the entries that keep this group's own values when the job's state is loaded.
@@ -184,14 +193,14 @@ class DistributedDataParallel(torch.nn.Module):
         engine = self._engine
         if engine.batches_committed > 0 or engine.live_state.is_from_checkpoint:
             return {}
-        own = self._save_state()
+        local_state = self._save_state()
         if not self._options.shares_initial_parameters:
-            return own
+            return local_state
         shared = {place.name for place in self._reducer.buffers.all.places}
         if not self._options.shares_initial_buffers:
             shared = set()
         buffers = dict(self.module.named_buffers()).keys()
-        return {name: own[name] for name in (buffers - shared) & own.keys()}
+        return {name: local_state[name] for name in (buffers - shared) & local_state.keys()}
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         # `copy` and `pickle` call this method, so both produce an Unmanaged module.
@@ -227,7 +236,7 @@ def _warn_of_ignored_parameters(engine: Engine, module: torch.nn.Module) -> None
     for name, parameter in module.named_parameters():
         if name in ignored and parameter.requires_grad:
             if engine.announced_groups > 1 and engine.announced_ranks == 1:
-                log.warning(_AVERAGED_ALL_THE_SAME, name)
+                log.warning(_IGNORE_LIST_HAS_NO_EFFECT, name)
             return
 
 

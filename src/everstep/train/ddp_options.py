@@ -13,8 +13,8 @@ import torch.distributed as dist
 from everstep.errors import ConfigError
 from everstep.train.members_group import MembersGroup
 
-# These options are ignored. In torch they affect only speed or which models work, never a result.
-ONLY_TUNING = (
+# In torch these options affect only speed or which models work, never a result.
+_IGNORED = (
     "find_unused_parameters",
     "static_graph",
     "skip_all_reduce_unused_params",
@@ -28,9 +28,9 @@ ONLY_TUNING = (
     "dim",
     "check_reduction",
 )
-_TAKE_EFFECT = ("broadcast_buffers", "forward_sync_buffers", "init_sync", "device_ids")
-# These options are refused, unless they are None or a process group of all members.
-_REMEDIES = {
+_SUPPORTED = ("broadcast_buffers", "forward_sync_buffers", "init_sync", "device_ids")
+# Each option has its remedy. None, and a process group of all members, are accepted all the same.
+_REFUSED = {
     "mixed_precision": "leave it out, and run the forward pass within torch.autocast(...)",
     "device_mesh": "leave it out. The gradients are averaged over all replica groups",
     "process_group": "leave it out. The gradients are averaged over all replica groups",
@@ -50,32 +50,36 @@ class DdpOptions:
     input_device: torch.device | None
 
 
-def read_options(given: Mapping[str, Any], module: torch.nn.Module) -> DdpOptions:
+def parse_options(options: Mapping[str, Any], module: torch.nn.Module) -> DdpOptions:
     """Parse these keyword arguments. Raises ConfigError for an unknown or unsupported one."""
-    unknown = sorted(given.keys() - {*ONLY_TUNING, *_TAKE_EFFECT, *_REMEDIES})
+    unknown = sorted(options.keys() - {*_IGNORED, *_SUPPORTED, *_REFUSED})
     if unknown:
         raise ConfigError(
             f"es.DistributedDataParallel has nothing like {', '.join(unknown)}: leave it out"
         )
-    for name, remedy in _REMEDIES.items():
-        if given.get(name) is not None and not _means_everybody(given[name]):
+    for name, remedy in _REFUSED.items():
+        if options.get(name) is not None and not _spans_all_members(options[name]):
             raise ConfigError(f"es.DistributedDataParallel cannot take this {name}: {remedy}")
 
     # torch has two options for buffers. Only the older one also controls the initial broadcast.
-    older = given.get("broadcast_buffers")
-    newer = given.get("forward_sync_buffers")
-    # The newer option wins if both are given. If neither is, the buffers are broadcast.
-    shares_buffers = bool(next((it for it in (newer, older) if it is not None), True))
-    init_sync = bool(given.get("init_sync", True))
+    older = options.get("broadcast_buffers")
+    newer = options.get("forward_sync_buffers")
+    if newer is not None:
+        shares_buffers = bool(newer)
+    elif older is not None:
+        shares_buffers = bool(older)
+    else:
+        shares_buffers = True
+    init_sync = bool(options.get("init_sync", True))
     return DdpOptions(
         shares_buffers=shares_buffers,
         shares_initial_parameters=init_sync,
         shares_initial_buffers=init_sync and (shares_buffers or newer is not None),
-        input_device=_input_device(given.get("device_ids"), module),
+        input_device=_input_device(options.get("device_ids"), module),
     )
 
 
-def _means_everybody(group: object) -> bool:
+def _spans_all_members(group: object) -> bool:
     """Return whether this is Everstep's process group of all members, or torch's default group."""
     return isinstance(group, MembersGroup) or group is dist.group.WORLD
 

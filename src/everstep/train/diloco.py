@@ -3,14 +3,14 @@
 LocalSGD is by Stich, 2018. DiLoCo is by Douillard et al., 2023 (arXiv 2311.08105). Their streaming
 variant of 2025 (arXiv 2501.18512) averages fragments of the model while training goes on.
 
-Each average counts as one step of the job. Every group has two sets of weights: its *own*, which it
-trains, and the *agreed* ones from the last average. Their difference is the outer optimizer's
-gradient, and is averaged like any other gradient.
+Each average counts as one step of the job. Every group has two sets of weights: the *local* ones,
+which it trains, and the *agreed* ones from the last average. Their difference is the outer
+optimizer's gradient, and is averaged like any other gradient.
 """
 
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -94,24 +94,26 @@ class DiLoCo:
         self._engine = engine
         self._name = name
         self._optimizer = optimizer
-        self._has_begun = False
-        self._within_group: CopiedGradients | None = None
+        self._has_begun_training = False
+        self._group_gradients: CopiedGradients | None = None
         self._delay = delay
         self._alpha = alpha
         # The number of inner steps since the last average.
-        self.made = 0
-        # True until the first step. Until then the script may load other weights into the module.
-        self._is_new = True
-        self._own = [parameter for parameter in module.parameters() if parameter.requires_grad]
-        self._agreed = torch.nn.ParameterList(parameter.detach().clone() for parameter in self._own)
-        self._own_buckets = make_buckets(self._own)
+        self.inner_steps = 0
+        # Until the first step the script may load other weights into the module.
+        self._is_before_first_step = True
+        self._local = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        self._agreed = torch.nn.ParameterList(
+            parameter.detach().clone() for parameter in self._local
+        )
+        self._local_buckets = make_buckets(self._local)
         self.outer_optimizer = outer_optimizer([*self._agreed])
         self._fragments = [
-            _Fragment(*pairs) for pairs in _split(self._own, [*self._agreed], fragments)
+            _Fragment(*parameters) for parameters in _split(self._local, [*self._agreed], fragments)
         ]
         # The first forward pass joins the job, and takes its state over.
-        begin = BeforeForward(weakref.ref(engine), self._before_forward, module)
-        module.register_forward_pre_hook(begin, prepend=True)
+        start_step_hook = BeforeForward(weakref.ref(engine), self._before_forward, module)
+        module.register_forward_pre_hook(start_step_hook, prepend=True)
         # Registering a bound `state_dict` method makes the groups compare that object's weights.
         # The lambdas prevent this, since the groups' own weights are meant to differ.
         manager.register_state_dict_fn(
@@ -138,60 +140,61 @@ class DiLoCo:
     def begin_step(self) -> None:
         """Do what `step` does before the optimizer's step."""
         self._before_forward()
-        self._agree_at_first()
-        self._is_new = False
-        if self._within_group is not None:
-            for bucket in self._own_buckets:
-                self._within_group.add(bucket)
-            self._within_group.send_last()
-            self._within_group.gather()
+        self._init_agreed()
+        self._is_before_first_step = False
+        if self._group_gradients is not None:
+            for bucket in self._local_buckets:
+                self._group_gradients.add(bucket)
+            self._group_gradients.send_last()
+            self._group_gradients.gather()
 
     def _before_forward(self) -> None:
         self._engine.start_step()
-        if self._has_begun:
+        if self._has_begun_training:
             return
-        self._has_begun = True
+        self._has_begun_training = True
         copies = self._engine.holdings.begin_training(self._name)
         if copies is not None:
             # Each rank of this group holds a copy of the module. All take rank 0's agreed weights.
             copies.share([*self._agreed])
             # Gradients are averaged only among the group's ranks, the `siblings`. So `reduce`,
             # which would average them with the other groups, does nothing.
-            self._within_group = CopiedGradients(copies.siblings, reduce=lambda _: None)
+            self._group_gradients = CopiedGradients(copies.siblings, reduce=lambda _: None)
 
     def note_step(self) -> StepResult | None:
         """Do what `step` does after the optimizer's step, if the script makes that step itself."""
-        self.made += 1
+        self.inner_steps += 1
         # The job's step counts the committed averages, so each of them moves on to a new fragment.
         fragment = self._fragments[self._engine.current_step() % len(self._fragments)]
-        if self.made == self.interval - self._delay:
+        is_send_due = self.inner_steps == self.interval - self._delay
+        if is_send_due:
             fragment.send(self._engine)
-        if self.made < self.interval:
+        if self.inner_steps < self.interval:
             return None
-        self.made = 0
+        self.inner_steps = 0
         # The groups vote on whether this average commits.
         decision = self._engine.decide()
         if decision.committed:
             self.outer_optimizer.step()
-            fragment.take_over(self._alpha)
+            fragment.update_local(self._alpha)
         self.outer_optimizer.zero_grad()
         return decision
 
-    def _agree_at_first(self) -> None:
-        """Copy the module's weights into the agreed weights, as long as `_is_new` is True."""
-        if self._is_new:
+    def _init_agreed(self) -> None:
+        """Copy the module's weights into the agreed weights, unless a step has been made."""
+        if self._is_before_first_step:
             with torch.no_grad():
                 # Each is copied by itself, since torch's copy of a whole list refuses DTensors.
-                for agreed, own in zip(self._agreed, self._own, strict=True):
-                    agreed.copy_(own)
+                for agreed, local in zip(self._agreed, self._local, strict=True):
+                    agreed.copy_(local)
 
     def _save_agreed(self) -> dict[str, object]:
-        self._agree_at_first()
+        self._init_agreed()
         return self._agreed.state_dict()
 
     def _load_agreed(self, state: dict[str, Any]) -> None:
-        self.made = 0
-        self._is_new = False
+        self.inner_steps = 0
+        self._is_before_first_step = False
         self._agreed.load_state_dict(state)
 
 
@@ -213,13 +216,13 @@ class LocalSGD(DiLoCo):
             module,
             optimizer,
             sync_every=sync_every,
-            outer_optimizer=whole_way,
+            outer_optimizer=plain_average,
             name=name,
             ranks=ranks,
         )
 
 
-def whole_way(parameters: Parameters) -> torch.optim.Optimizer:
+def plain_average(parameters: Parameters) -> torch.optim.Optimizer:
     """Return an outer optimizer whose step sets the agreed weights to the groups' average."""
     return torch.optim.SGD(parameters, lr=1.0)
 
@@ -227,67 +230,78 @@ def whole_way(parameters: Parameters) -> torch.optim.Optimizer:
 class _Fragment:
     """Parameters that are averaged together: the group's own, and those agreed on."""
 
-    def __init__(self, own: Parameters, agreed: Parameters) -> None:
-        self._own = own
+    def __init__(self, local: Parameters, agreed: Parameters) -> None:
+        self._local = local
         self._agreed = agreed
         self._buckets: list[Bucket] = make_buckets(agreed)
 
     def send(self, engine: Engine) -> None:
         """Begin to average the difference between the agreed weights and each group's own."""
         with torch.no_grad():
-            for own, agreed in zip(self._own, self._agreed, strict=True):
-                agreed.grad = agreed - own
+            for local, agreed in zip(self._local, self._agreed, strict=True):
+                agreed.grad = agreed - local
         for bucket in self._buckets:
             engine.reduce(GradientReduction(bucket))
 
-    def take_over(self, alpha: float) -> None:
-        """Set the group's own weights to `alpha * own + (1 - alpha) * agreed`."""
+    def update_local(self, alpha: float) -> None:
+        """Set the group's own weights to `alpha * local + (1 - alpha) * agreed`."""
         with torch.no_grad():
-            for own, agreed in zip(self._own, self._agreed, strict=True):
-                own.copy_(agreed if alpha == 0.0 else own * alpha + agreed * (1.0 - alpha))
+            for local, agreed in zip(self._local, self._agreed, strict=True):
+                local.copy_(agreed if alpha == 0.0 else local * alpha + agreed * (1.0 - alpha))
+
+
+class _FragmentParameters(NamedTuple):
+    local: Parameters
+    agreed: Parameters
 
 
 def _split(
-    own: Parameters, agreed: Parameters, fragments: int | Sequence[torch.nn.Module]
-) -> Sequence[tuple[Parameters, Parameters]]:
-    """Return the own and the agreed parameters of each fragment.
+    local: Parameters, agreed: Parameters, fragments: int | Sequence[torch.nn.Module]
+) -> Sequence[_FragmentParameters]:
+    """Return the parameters of each fragment.
 
     Raises ConfigError if a fragment would be empty, or a parameter would be in none.
     """
     if isinstance(fragments, int):
         count = fragments
-        places = _places_by_size(own, count)
+        fragment_numbers = _assign_by_size(local, count)
     else:
         count = len(fragments)
-        places = _places_by_module(own, fragments)
-    parts: list[tuple[Parameters, Parameters]] = [([], []) for _ in range(count)]
-    for each, its_agreed, place in zip(own, agreed, places, strict=True):
-        parts[place][0].append(each)
-        parts[place][1].append(its_agreed)
-    if not all(part[0] for part in parts):
+        fragment_numbers = _assign_by_module(local, fragments)
+    parts = [_FragmentParameters(local=[], agreed=[]) for _ in range(count)]
+    for local_parameter, agreed_parameter, number in zip(
+        local, agreed, fragment_numbers, strict=True
+    ):
+        parts[number].local.append(local_parameter)
+        parts[number].agreed.append(agreed_parameter)
+    if not all(part.local for part in parts):
         raise ConfigError(
             f"the model has no {count} fragments with something to train in each: use fewer"
         )
     return parts
 
 
-def _places_by_size(parameters: Parameters, count: int) -> list[int]:
+def _assign_by_size(parameters: Parameters, count: int) -> list[int]:
     """Return each parameter's fragment number. The fragments are contiguous and of similar size."""
     total = sum(parameter.numel() for parameter in parameters)
-    before = 0
-    places = []
+    elements_before = 0
+    fragment_numbers = []
     for parameter in parameters:
-        middle = before + parameter.numel() / 2
-        places.append(int(middle * count / total))
-        before += parameter.numel()
-    return places
+        middle = elements_before + parameter.numel() / 2
+        fragment_numbers.append(int(middle * count / total))
+        elements_before += parameter.numel()
+    return fragment_numbers
 
 
-def _places_by_module(parameters: Parameters, modules: Sequence[torch.nn.Module]) -> list[int]:
+def _assign_by_module(parameters: Parameters, modules: Sequence[torch.nn.Module]) -> list[int]:
     """Return for each parameter the number of the module that has it."""
-    place_of = {id(it): place for place, module in enumerate(modules) for it in module.parameters()}
-    if any(id(parameter) not in place_of for parameter in parameters):
+    number_of = {
+        id(parameter): number
+        for number, module in enumerate(modules)
+        for parameter in module.parameters()
+    }
+    if any(id(parameter) not in number_of for parameter in parameters):
         raise ConfigError(
             "a parameter that is trained belongs to none of the fragments: it would differ for ever"
         )
-    return [place_of[id(parameter)] for parameter in parameters]
+    return [number_of[id(parameter)] for parameter in parameters]

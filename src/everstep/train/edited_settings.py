@@ -11,10 +11,10 @@ from typing import Any
 
 import torch
 
-NAMED_MAX = 4
+SETTINGS_SHOWN_MAX = 4
 
 # The attributes of torch's schedulers that are counters or derived values, and not settings.
-_PROGRESS = frozenset(
+_NOT_SETTINGS = frozenset(
     {
         "last_epoch",
         "_step_count",
@@ -38,39 +38,40 @@ class EditedSettings:
     """The settings of an optimizer and its schedulers, in this script and at the job's start."""
 
     def __init__(self) -> None:
-        self._of_script: dict[str, str] = {}
-        self._of_job: dict[str, str] = {}
+        self._script_settings: dict[str, str] = {}
+        self._initial_job_settings: dict[str, str] = {}
 
-    def note_script(self, settings: dict[str, str]) -> None:
+    def record_script(self, settings: dict[str, str]) -> None:
         """Remember the script's own settings. Call this before any state is loaded."""
         # They also count as the job's initial settings, until `load_state_dict` replaces those.
-        self._of_script = self._of_job = settings
+        self._script_settings = self._initial_job_settings = settings
 
     def state_dict(self) -> list[tuple[str, str]]:
-        return list(self._of_job.items())
+        return list(self._initial_job_settings.items())
 
     def load_state_dict(self, state: Sequence[tuple[str, str]]) -> None:
-        self._of_job = dict(state)
+        self._initial_job_settings = dict(state)
 
-    def say_unused(self, current: Mapping[str, str], *, is_from_checkpoint: bool) -> None:
+    def warn_of_unused(self, current: Mapping[str, str], *, is_from_checkpoint: bool) -> None:
         """Warn of edited settings that the loaded state overrides with the values in `current`."""
         # A running job of an earlier release has not stored its initial settings.
-        if not self._of_job and not is_from_checkpoint:
+        if not self._initial_job_settings and not is_from_checkpoint:
             return
-        # A setting was edited in vain if it equals neither the job's current nor its initial value.
-        unused = [
-            f"{name}={own} (the job has {current[name]})"
-            for name, own in self._of_script.items()
-            if name in current and own not in (current[name], self._of_job.get(name))
-        ]
+        unused = []
+        for name, value in self._script_settings.items():
+            is_edited = value != self._initial_job_settings.get(name)
+            is_overridden = name in current and value != current[name]
+            if is_edited and is_overridden:
+                unused.append(f"{name}={value} (the job has {current[name]})")
         if unused:
-            more = f" and {len(unused) - NAMED_MAX} more" if len(unused) > NAMED_MAX else ""
+            hidden = len(unused) - SETTINGS_SHOWN_MAX
+            more = f" and {hidden} more" if hidden > 0 else ""
             log.warning(
                 "these settings of the script are not used, because those of %s count: %s%s. To "
                 "change one, set it after manager.start_step(); if the script does so, all is well "
                 "(`everstep help resume`)",
                 "the checkpoint" if is_from_checkpoint else "the running job",
-                ", ".join(unused[:NAMED_MAX]),
+                ", ".join(unused[:SETTINGS_SHOWN_MAX]),
                 more,
             )
 
@@ -88,29 +89,29 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
             scheduled |= {"momentum", "betas"}
         prefix = f"param_groups[{number}]." if number else ""
         for name in sorted(group.keys() - scheduled):
-            settings.update(_plain(f"{prefix}{name}", group[name]))
+            settings.update(_flatten(f"{prefix}{name}", group[name]))
     for name, scheduler in schedulers.items():
         # The names are numbered, as in "StepLR 0". The log shows the first without its number.
-        settings.update(_plain(name.removesuffix(" 0"), scheduler.state_dict()))
+        settings.update(_flatten(name.removesuffix(" 0"), scheduler.state_dict()))
     return settings
 
 
-def _plain(name: str, value: object) -> Iterator[tuple[str, str]]:
+def _flatten(name: str, value: object) -> Iterator[tuple[str, str]]:
     """Flatten a value into (name, text) pairs. Objects such as functions are left out."""
     if isinstance(value, torch.Tensor) and value.numel() == 1:
         value = value.item()
     if isinstance(value, Mapping) and all(isinstance(key, str) for key in value):
         for key, item in value.items():
-            if key not in _PROGRESS:
-                yield from _plain(f"{name}.{key}", item)
+            if key not in _NOT_SETTINGS:
+                yield from _flatten(f"{name}.{key}", item)
     elif isinstance(value, Mapping):
         # These are the milestones of a MultiStepLR.
-        yield from _plain(name, list(value))
+        yield from _flatten(name, list(value))
     elif isinstance(value, list | tuple) and all(map(_is_plain, value)):
         yield name, str([*value])
     elif isinstance(value, list | tuple):
         for index, item in enumerate(value):
-            yield from _plain(f"{name}[{index}]", item)
+            yield from _flatten(f"{name}[{index}]", item)
     elif _is_plain(value):
         yield name, str(value)
 

@@ -21,9 +21,9 @@ KEY = "everstep_format"
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Format:
-    """The version and keys of one kind of state. `of` is its name in errors, as "a Manager"."""
+    """The version and keys of one kind of state. `owner` names it in errors, as "a Manager"."""
 
-    of: str
+    owner: str
     version: int
     required: tuple[str, ...]
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
@@ -32,7 +32,7 @@ class Format:
         """Return the state with its version."""
         # A script may pass this state to `torch.distributed.checkpoint.load` to be filled. Make
         # that call accept an older checkpoint, which lacks some of the keys.
-        let_dcp_omit_keys(beside=KEY)
+        let_dcp_omit_keys(marker_key=KEY)
         return {**state, KEY: self.version}
 
     def read(self, state: Mapping[str, Any]) -> dict[str, Any]:
@@ -42,44 +42,45 @@ class Format:
         """
         if not isinstance(state, Mapping):
             raise ConfigError(
-                f"the state of {self.of} is a dict, and this is a {type(state).__name__}: pass "
+                f"the state of {self.owner} is a dict, and this is a {type(state).__name__}: pass "
                 "what its state_dict() has returned"
             )
         version = state.get(KEY, 0)
         if type(version) is not int or version > self.version:
             raise ConfigError(
-                f"this state of {self.of} has format {version!r}, so a newer release of Everstep "
-                f"wrote it; {__version__} reads formats up to {self.version}. Install that release"
+                f"this state of {self.owner} has format {version!r}, so a newer release of "
+                f"Everstep wrote it; {__version__} reads formats up to {self.version}. Install "
+                "that release"
             )
         missing = [key for key in self.required if key not in state]
         if missing:
             raise ConfigError(
-                f"this is no state of {self.of}: it lacks {', '.join(map(repr, missing))}. Pass "
+                f"this is no state of {self.owner}: it lacks {', '.join(map(repr, missing))}. Pass "
                 "what its state_dict() has returned"
             )
         return copy.deepcopy(dict(self.defaults)) | dict(state)
 
 
 MANAGER = Format(
-    of="a Manager",
+    owner="a Manager",
     version=3,
     required=("step",),
     defaults={"batches_committed": 0, "time": None},
 )
 SAMPLER = Format(
-    of="a DistributedSampler",
+    owner="a DistributedSampler",
     version=3,
     required=("seed", "cursor"),
     defaults={"holes": [], "contributors": [], "owed": 0, "length": None},
 )
 SHARDED_LOADER = Format(
-    of="a ShardedLoader",
+    owner="a ShardedLoader",
     version=3,
     # All keys are required: if one were missing, samples would be skipped or repeated.
     required=("next", "begun", "readers", "history", "states"),
 )
 RNG = Format(
-    of="an RngState",
+    owner="an RngState",
     version=3,
     required=("torch", "python"),
     # A state without an owner is loaded as it is, and no new seed is derived from it.

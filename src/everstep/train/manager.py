@@ -407,13 +407,13 @@ class Manager(FormerMethods):
         """
         engine = self._engine
         replica = engine.presence.replica
-        found = {"everstep/participants": float(engine.num_participants())}
+        metrics = {"everstep/participants": float(engine.num_participants())}
         if loss is not None:
-            found["loss"] = float(loss.item() if isinstance(loss, torch.Tensor) else loss)
-            replica.loss = engine.current_step(), found["loss"]
-        found["everstep/goodput"] = engine.times.goodput()
-        found["everstep/steps_per_s"] = engine.times.steps_per_s()
+            metrics["loss"] = float(loss.item() if isinstance(loss, torch.Tensor) else loss)
+            replica.loss = engine.current_step(), metrics["loss"]
+        metrics["everstep/goodput"] = engine.times.goodput()
+        metrics["everstep/steps_per_s"] = engine.times.steps_per_s()
         spent = engine.presence.timekeeper.spent()
         for name, milliseconds in msgspec.structs.asdict(spent).items():
-            found[f"everstep/seconds_{name.removesuffix('_ms')}"] = milliseconds / 1e3
-        return found
+            metrics[f"everstep/seconds_{name.removesuffix('_ms')}"] = milliseconds / 1e3
+        return metrics

@@ -23,7 +23,7 @@ from everstep.errors import ConfigError
 if TYPE_CHECKING:
     from everstep.engine.engine import AllReduce, Engine
 
-_numbers = itertools.count()
+_group_numbers = itertools.count()
 
 
 class MembersGroup(torch.distributed.ProcessGroup):
@@ -43,12 +43,12 @@ class MembersGroup(torch.distributed.ProcessGroup):
         # placeholders, since `rank` and `size` are overridden below.
         super().__init__(0, 1)  # type: ignore[call-arg]
         self._engine: Engine = weakref.proxy(engine)
-        self._name = f"everstep_{next(_numbers)}"
+        self._name = f"everstep_{next(_group_numbers)}"
         register_group(self, self._name)
 
     def size(self) -> int:
-        # `members()` returns the names of all members, and this member's name.
-        return max(1, len(self._engine.members()[0]))
+        members, _ = self._engine.members()
+        return max(1, len(members))
 
     def rank(self) -> int:
         members, me = self._engine.members()
@@ -82,91 +82,97 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     # ---- the operations; torch's overloads that take no `opts` are not implemented
 
-    def allreduce(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
+    def allreduce(self, tensors: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         op = "sum" if opts is None else name_of_reduction(opts)
-        return Ended([self._engine.allreduce(tensor, op=op) for tensor in tensors], tensors)
+        return _Work([self._engine.allreduce(tensor, op=op) for tensor in tensors], tensors)
 
     allreduce_coalesced = allreduce
 
-    def reduce(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
+    def reduce(self, tensors: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
         """Run an all-reduce whose result only the root keeps."""
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
-        _, me = self._members()
-        is_root = me == (0 if opts is None else opts.rootRank)
+        _, my_rank = self._begin_step()
+        is_root = my_rank == (0 if opts is None else opts.rootRank)
         return self.allreduce(tensors if is_root else [it.detach().clone() for it in tensors], opts)
 
-    def broadcast(self, tensors: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
+    def broadcast(self, tensors: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
-        members, me = self._members()
+        members, my_rank = self._begin_step()
         root = 0 if opts is None else opts.rootRank
-        # Each tensor becomes one row of bytes, which only the root fills (see `_rows_for`). After
-        # the sum, the row's first byte is 0 if the root has failed.
-        rows = [_rows_for(1, tensor, 0 if me == root else None) for tensor in tensors]
+        # Each tensor becomes a table of one row, which only the root fills.
+        tables = [
+            _make_rows(1, tensor, filled_row=0 if my_rank == root else None) for tensor in tensors
+        ]
 
-        def take() -> None:
-            if not all(int(row[0, 0]) for row in rows):
-                self._miss(members[root], "broadcast")
+        def copy_results() -> None:
+            if not all(_is_filled(table[0]) for table in tables):
+                self._abort_for_missing(members[root], "broadcast")
                 return
-            for row, tensor in zip(rows, tensors, strict=True):
-                hand_out(row, [tensor])
+            for table, tensor in zip(tables, tensors, strict=True):
+                _copy_rows(table, [tensor])
 
-        return Ended([self._engine.allreduce(row, op="sum") for row in rows], tensors, take)
+        return _Work(
+            [self._engine.allreduce(table, op="sum") for table in tables], tensors, copy_results
+        )
 
-    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # noqa: ARG002
-        members, me = self._members()
+    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # noqa: ARG002
+        members, my_rank = self._begin_step()
         for each in outputs:
             _check_count(len(each), members)
-        rows = [_rows_for(len(members), tensor, me) for tensor in inputs]
+        tables = [_make_rows(len(members), tensor, my_rank) for tensor in inputs]
 
-        def take() -> None:
-            for of_members, output in zip(rows, outputs, strict=True):
-                hand_out(of_members, output)
+        def copy_results() -> None:
+            for table, output in zip(tables, outputs, strict=True):
+                _copy_rows(table, output)
 
-        return Ended([self._engine.allreduce(each, op="sum") for each in rows], outputs, take)
+        return _Work(
+            [self._engine.allreduce(table, op="sum") for table in tables], outputs, copy_results
+        )
 
-    def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Ended":
-        return self.allgather([_rows(output, self.size())], [source], opts)
+    def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "_Work":
+        return self.allgather([_split_evenly(output, self.size())], [source], opts)
 
-    def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
+    def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
         """This is an all-gather whose result only the root keeps."""
-        members, _ = self._members()
+        members, _ = self._begin_step()
         # Only the root passes outputs. The other members gather into these scratch tensors.
-        unseen = [[torch.empty_like(tensor) for _ in members] for tensor in inputs]
-        return self.allgather(outputs if any(map(len, outputs)) else unseen, inputs, opts)
+        scratch = [[torch.empty_like(tensor) for _ in members] for tensor in inputs]
+        return self.allgather(outputs if any(map(len, outputs)) else scratch, inputs, opts)
 
-    def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
+    def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
         """This is a broadcast of all parts, of which each member keeps its own."""
-        members, me = self._members()
+        members, my_rank = self._begin_step()
         root = 0 if opts is None else opts.rootRank
         (output,) = outputs
         # Only the root has inputs. The others need just a stack of the right shape to receive into.
-        parts = inputs[0] if me == root else [output] * len(members)
+        parts = inputs[0] if my_rank == root else [output] * len(members)
         _check_count(len(parts), members)
         stack = torch.stack([part.detach().reshape(output.shape) for part in parts])
         broadcast = self.broadcast([stack], opts)
-        return Ended([broadcast], outputs, lambda: output.copy_(stack[me]))
+        return _Work([broadcast], outputs, lambda: output.copy_(stack[my_rank]))
 
-    def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # noqa: ARG002
+    def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # noqa: ARG002
         """Every member receives all parts, and keeps its own. The parts may differ in size."""
-        members, me = self._members()
+        members, my_rank = self._begin_step()
         _check_count(len(inputs), members)
         _check_count(len(outputs), members)
         longest = torch.tensor([max(part.nbytes for part in inputs)], device="cpu")
         self._engine.allreduce(longest, op="max").wait()
         # `rows` is indexed as [receiver][sender].
-        rows = torch.stack([_rows_for(len(members), part, me, int(longest)) for part in inputs])
+        rows = torch.stack(
+            [_make_rows(len(members), part, my_rank, int(longest)) for part in inputs]
+        )
 
-        def take() -> None:
-            for member, row, output in zip(members, rows[me], outputs, strict=True):
-                # A row's first byte is 1 if its sender has filled it.
-                if int(row[0]):
-                    hand_out(row.unsqueeze(0), [output])
+        def copy_results() -> None:
+            for member, row, output in zip(members, rows[my_rank], outputs, strict=True):
+                if _is_filled(row):
+                    _copy_rows(row.unsqueeze(0), [output])
                 else:
                     output.zero_()
-                    self._miss(member, "send its part")
+                    self._abort_for_missing(member, "send its part")
 
-        return Ended([self._engine.allreduce(rows, op="sum")], outputs, take)
+        return _Work([self._engine.allreduce(rows, op="sum")], outputs, copy_results)
 
     def all_to_all_single(
         self,
@@ -175,10 +181,11 @@ class MembersGroup(torch.distributed.ProcessGroup):
         output_sizes: list[int],
         source_sizes: list[int],
         opts: Any = None,
-    ) -> "Ended":
-        size = len(self._members()[0])
-        outputs = torch.split(output, output_sizes) if output_sizes else _rows(output, size)
-        inputs = torch.split(source, source_sizes) if source_sizes else _rows(source, size)
+    ) -> "_Work":
+        members, _ = self._begin_step()
+        size = len(members)
+        outputs = torch.split(output, output_sizes) if output_sizes else _split_evenly(output, size)
+        inputs = torch.split(source, source_sizes) if source_sizes else _split_evenly(source, size)
         return self.alltoall(outputs, inputs, opts)
 
     def send(self, *_: object) -> NoReturn:
@@ -189,27 +196,27 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     recv = recv_anysource = send  # type: ignore[assignment]
 
-    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Ended":  # type: ignore[override]
-        members, me = self._members()
+    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
+        members, my_rank = self._begin_step()
         op = "sum" if opts is None else name_of_reduction(opts)
         for rows in inputs:
             _check_count(len(rows), members)
         stacks = [torch.stack(rows) for rows in inputs]
 
-        def take() -> None:
+        def copy_results() -> None:
             for output, stack in zip(outputs, stacks, strict=True):
-                output.copy_(stack[me].view(output.shape))
+                output.copy_(stack[my_rank].view(output.shape))
 
-        return Ended(
+        return _Work(
             [self._engine.allreduce(stack, op=op) for stack in stacks],
             outputs,
-            take,
+            copy_results,
         )
 
-    def reduce_scatter_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Ended":
-        return self.reduce_scatter([output], [_rows(source, self.size())], opts)
+    def reduce_scatter_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "_Work":
+        return self.reduce_scatter([output], [_split_evenly(source, self.size())], opts)
 
-    def barrier(self, opts: Any = None) -> "Ended":  # noqa: ARG002
+    def barrier(self, opts: Any = None) -> "_Work":  # noqa: ARG002
         return self.allreduce([torch.zeros(1, device="cpu")])
 
     # torch before 2.13 calls them by these names.
@@ -217,17 +224,18 @@ class MembersGroup(torch.distributed.ProcessGroup):
     _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
     alltoall_base = all_to_all_single  # type: ignore[assignment]
 
-    def _miss(self, member: str, task: str) -> None:
+    def _abort_for_missing(self, member: str, task: str) -> None:
         """Make the step abort, because the values of a failed member are missing."""
         self._engine.report_error(RuntimeError(f"{member}, which was to {task}, has failed"))
 
-    def _members(self) -> tuple[Sequence[str], int]:
+    def _begin_step(self) -> tuple[Sequence[str], int]:
         """Begin the step, and return its members and this one's place among them."""
         self._engine.start_step()
-        return self._engine.members()[0], self.rank()
+        members, _ = self._engine.members()
+        return members, self.rank()
 
 
-def _rows(tensor: Tensor, size: int) -> list[Tensor]:
+def _split_evenly(tensor: Tensor, size: int) -> list[Tensor]:
     """Split a tensor along its first dimension into one part for each member."""
     if len(tensor) % size:
         raise ConfigError(f"a tensor with {len(tensor)} rows has no equal parts for {size} members")
@@ -243,28 +251,27 @@ def _check_count(count: int, members: Sequence[str]) -> None:
         )
 
 
-class Ended(torch.distributed.Work):
+class _Work(torch.distributed.Work):
     """An operation's Work handle. After `wait`, the outputs are filled or the step will abort."""
 
     def __init__(
         self,
-        handles: "Sequence[AllReduce | Ended]",
+        handles: "Sequence[AllReduce | _Work]",
         outputs: Any,
-        take: Callable[[], object] = lambda: None,
+        copy_results: Callable[[], object] = lambda: None,
     ) -> None:
-        """`take` copies the reduced values into the script's output tensors."""
         super().__init__()
         self._handles = handles
         self._outputs = outputs
-        self._take: Callable[[], object] | None = take
+        self._copy_results: Callable[[], object] | None = copy_results
 
     def wait(self, timeout: datetime.timedelta | None = None) -> bool:  # noqa: ARG002
         for handle in self._handles:
             handle.wait()
-        take, self._take = self._take, None
-        if take is not None:
+        copy_results, self._copy_results = self._copy_results, None
+        if copy_results is not None:
             with torch.no_grad():
-                take()
+                copy_results()
         return True
 
     def get_future(self) -> Any:
@@ -278,30 +285,36 @@ class Ended(torch.distributed.Work):
 # Gathers and broadcasts are done by summing tables of bytes, with one *row* for each sender. Each
 # row begins with a header, whose first byte is 1 if the row was filled. The header's length keeps
 # the data behind it aligned for every dtype.
-_HEAD_BYTES = 16
+_HEADER_BYTES = 16
 
 
-def _rows_for(count: int, tensor: Tensor, own: int | None, room: int = 0) -> Tensor:
-    """Return `count` rows of zeros, with the tensor's bytes in row `own` unless `own` is None.
+def _make_rows(count: int, tensor: Tensor, filled_row: int | None, min_bytes: int = 0) -> Tensor:
+    """Return `count` rows of zeros, with the tensor's bytes in `filled_row` unless that is None.
 
     Each member fills only its own row. So a sum over the members gathers tensors of any dtype.
-    `room` is the minimum number of data bytes in a row.
     """
     content = (
         tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
     )
-    room = max(room, len(content))
-    # The last term pads the row to a multiple of _HEAD_BYTES, so that the next row is aligned too.
-    rows = content.new_zeros(count, _HEAD_BYTES + room + -room % _HEAD_BYTES)
-    if own is not None:
-        rows[own, 0] = 1
-        rows[own, _HEAD_BYTES : _HEAD_BYTES + len(content)] = content
+    data_bytes = max(min_bytes, len(content))
+    # The padding keeps the next row aligned too.
+    padding = -data_bytes % _HEADER_BYTES
+    rows = content.new_zeros(count, _HEADER_BYTES + data_bytes + padding)
+    if filled_row is not None:
+        rows[filled_row, 0] = 1
+        rows[filled_row, _HEADER_BYTES : _HEADER_BYTES + len(content)] = content
     return rows
 
 
-def hand_out(rows: Tensor, outputs: Sequence[Tensor]) -> None:
+def _is_filled(row: Tensor) -> bool:
+    """Return whether the row's sender has filled it. After the sum, a failed member's is not."""
+    return bool(int(row[0]))
+
+
+def _copy_rows(rows: Tensor, outputs: Sequence[Tensor]) -> None:
     """Copy each row to its output. The first filled row stands in for a failed member's."""
-    first = int(rows[:, 0].argmax())
+    first_filled = int(rows[:, 0].argmax())
     for row, output in zip(rows, outputs, strict=True):
-        content = (row if int(row[0]) else rows[first])[_HEAD_BYTES : _HEAD_BYTES + output.nbytes]
+        source = row if _is_filled(row) else rows[first_filled]
+        content = source[_HEADER_BYTES : _HEADER_BYTES + output.nbytes]
         output.copy_(content.view(output.dtype).view(output.shape))

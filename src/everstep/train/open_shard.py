@@ -42,120 +42,122 @@ class OpenShard:
     def __init__(
         self,
         open_loader: Callable[[], Any],
-        begins_at: int,
+        start_batch: int,
         state: LoaderState | None,
         *,
-        place: tuple[int, int],
+        rank: int,
+        ranks: int,
         state_every: int,
     ) -> None:
-        """`place` is (this rank's number, the number of ranks that take the batches in turn)."""
-        self.committed = begins_at
+        self.committed = start_batch
         # The newest state of the loader. It is taken after every `state_every` batches.
         self.state: LoaderState | None = None
         self._state_every = state_every
-        self._rank, self._ranks = place
+        self._rank = rank
+        self._ranks = ranks
         self._loader = open_loader()
         self._is_stateful = all(
             hasattr(self._loader, it) for it in ("state_dict", "load_state_dict")
         )
         self._batches: Iterator[Any] = iter(())
-        # `_read` counts the shard's batches that were read. `_buffer` has those that are not
-        # committed, and the current step has taken the first `_taken` of them.
-        self._read = 0
-        self._buffer: list[Any] = []
-        self._taken = 0
+        self._read_count = 0
+        # The batches that are read but not committed. The current step has taken the first ones.
+        self._uncommitted: list[Any] = []
+        self._taken_count = 0
 
         if state is None or not self._is_stateful:
-            self._begin_without_state(begins_at)
-        elif not self._begin_at_state(state):
+            self._seek_without_state(start_batch)
+        elif not self._seek_by_state(state):
             log.warning(
                 "a loader did not go on where its state was taken, and is read again from its "
                 "beginning"
             )
             self._loader = open_loader()
-            self._begin_without_state(begins_at)
+            self._seek_without_state(start_batch)
         # Skip the committed batches that are left, and then read the first one to be returned.
-        while self._read < begins_at and self._read_on():
-            self._buffer.clear()
-        self._read_on()
+        while self._read_count < start_batch and self._read_ahead():
+            self._uncommitted.clear()
+        self._read_ahead()
 
-    def _begin_at_state(self, state: LoaderState) -> bool:
+    def _seek_by_state(self, state: LoaderState) -> bool:
         """Load the state, and return whether the loader then yields the expected batches.
 
         Some loaders do not, such as those of the `datasets` library with a shuffle.
         """
-        of_loader, digest_of_next = unpack(state.content)
-        self._loader.load_state_dict(of_loader)
+        loader_state, digest_of_next = unpack(state.content)
+        self._loader.load_state_dict(loader_state)
         batches = iter(self._loader)
         first = list(itertools.islice(batches, self._ranks))
         if _digest(first) != digest_of_next:
             return False
         self.state = state
-        self._read = state.batches
+        self._read_count = state.batches
         self._batches = itertools.chain(first, batches)
         return True
 
-    def _begin_without_state(self, begins_at: int) -> None:
+    def _seek_without_state(self, start_batch: int) -> None:
         indices = indices_of(self._loader)
         if indices is None:
             self._batches = iter(self._loader)
             return
         # `indices` has the dataset indices of each batch. So a copy of the loader (`like`) can
         # begin anywhere, and need not load the other ranks' batches at all.
-        starts = range(begins_at * self._ranks, len(indices), self._ranks)
-        own = [self._own_of(indices[start : start + self._ranks]) for start in starts]
-        self._batches = iter(like(self._loader, own))
-        self._read = begins_at
+        starts = range(start_batch * self._ranks, len(indices), self._ranks)
+        own_indices = [
+            self._batch_for_rank(indices[start : start + self._ranks]) for start in starts
+        ]
+        self._batches = iter(like(self._loader, own_indices))
+        self._read_count = start_batch
         # The copy yields only this rank's batches, so it is read as if this were the only rank.
         self._rank = 0
         self._ranks = 1
 
     @property
     def has_ended(self) -> bool:
-        return self._taken == len(self._buffer)
+        return self._taken_count == len(self._uncommitted)
 
     def take(self) -> Any:
         """Return the next batch. The shard must not have ended."""
-        self._taken += 1
+        self._taken_count += 1
         # The buffer is used up, so read ahead. The shard has really ended only if nothing comes.
         if self.has_ended:
-            self._read_on()
-        return self._buffer[self._taken - 1]
+            self._read_ahead()
+        return self._uncommitted[self._taken_count - 1]
 
     def commit(self, batches: int) -> None:
         """Count the oldest `batches` of the taken batches as committed, and drop them."""
         self.committed += batches
-        self._taken -= batches
-        del self._buffer[:batches]
+        self._taken_count -= batches
+        del self._uncommitted[:batches]
 
-    def give_back(self) -> None:
+    def rewind(self) -> None:
         """Rewind to the first uncommitted batch, so that `take` returns it again."""
-        self._taken = 0
+        self._taken_count = 0
 
-    def _read_on(self) -> bool:
+    def _read_ahead(self) -> bool:
         """Read one more batch into the buffer. Return False at the shard's end."""
-        takes_state = self._is_state_due()
-        of_loader = self._loader.state_dict() if takes_state else None
+        is_state_due = self._is_state_due()
+        loader_state = self._loader.state_dict() if is_state_due else None
         batches = list(itertools.islice(self._batches, self._ranks))
-        if takes_state:
-            self.state = LoaderState(self._read, pack([of_loader, _digest(batches)]))
+        if is_state_due:
+            self.state = LoaderState(self._read_count, pack([loader_state, _digest(batches)]))
         if not batches:
             # Drop the iterator, since some loaders misbehave if `next` is called after their end.
             self._batches = iter(())
             return False
-        self._buffer.append(self._own_of(batches))
-        self._read += 1
+        self._uncommitted.append(self._batch_for_rank(batches))
+        self._read_count += 1
         return True
 
     def _is_state_due(self) -> bool:
-        if not self._is_stateful or self._read == 0:
+        if not self._is_stateful or self._read_count == 0:
             return False
-        if self.state is not None and self.state.batches == self._read:
+        if self.state is not None and self.state.batches == self._read_count:
             return False
         # Also take a state after the first batch, so that an unserializable state fails early.
-        return self._read == 1 or self._read % self._state_every == 0
+        return self._read_count == 1 or self._read_count % self._state_every == 0
 
-    def _own_of(self, batches: list[Any]) -> Any:
+    def _batch_for_rank(self, batches: list[Any]) -> Any:
         """Return this rank's batch of a round. In a short last round several ranks get the same."""
         return batches[self._rank % len(batches)]
 

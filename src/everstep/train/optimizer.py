@@ -1,7 +1,7 @@
 """`es.Optimizer`: a wrapper whose `step()` updates the weights in all replica groups, or in none.
 
-The groups that train together are the *members*. They vote on each step, which then *commits* or
-*aborts*. A *joiner* is a group that enters the running job, and takes over a member's state.
+The groups vote on each step, which then commits or aborts. The wrapper also provides the optimizer
+state that a *joiner*, a group that enters the running job, takes over.
 """
 
 import dataclasses
@@ -26,10 +26,10 @@ from everstep.train.optimizer_state import load_state_of, name_of, state_of
 from everstep.train.script_schedulers import ScriptSchedulers
 
 # If the script also steps the `schedulers=` after this many steps in a row, it gets a ConfigError.
-STEPPED_TWICE_MAX = 3
+DOUBLE_STEPS_MAX = 3
 
 
-def _of_wrapped(name: str) -> Any:
+def _forwarded(name: str) -> Any:
     """Return a property that reads and writes this attribute of the wrapped optimizer."""
     return property(
         lambda self: getattr(self._optimizer, name),
@@ -81,18 +81,15 @@ class Optimizer(torch.optim.Optimizer):
         self._script_schedulers = ScriptSchedulers(optimizer, self)
         self._skip_nonfinite = skip_nonfinite
         self._name = name
-        # The number of wrapped modules at the last check in `_check_averaged`.
-        self._checked_at = 0
+        self._modules_at_last_check = 0
         self._schedulers = schedulers
-        # The `last_epoch` of each of these schedulers after the last committed step.
-        self._stepped_to: list[int] = []
+        self._scheduler_counts_at_commit: list[int] = []
         # The number of steps in a row after which the script has also stepped these schedulers.
-        self._stepped_twice = 0
-        # If the state loaded from the job was of another `_kind` of optimizer: that kind. Else "".
-        self._their_kind = ""
-        # This warns if the loaded state overrides a setting that was edited in the script.
-        self._edited = EditedSettings()
-        # This finds the *fed* parameters, whose gradients the script derives from averaged ones.
+        self._double_steps_in_a_row = 0
+        # This is "" unless the state that came from the job is of another `_kind` of optimizer.
+        self._mismatched_job_kind = ""
+        self._edited_settings = EditedSettings()
+        # *Fed* parameters are those whose gradients the script derives from averaged ones.
         self._fed = FedParameters()
         self._watch_unaveraged()
         engine.modules.add_optimizer(name, optimizer)
@@ -116,9 +113,8 @@ class Optimizer(torch.optim.Optimizer):
         if self._changes_nothing():
             self._optimizer.step()
             why = "this step changed no weight: it only made the optimizer's state"
-            return StepResult(
-                False, self._engine.current_step(), self._engine.num_participants(), why, loss
-            )
+            step = self._engine.current_step()
+            return StepResult(False, step, self._engine.num_participants(), why, loss)
         # The script may have made or changed this optimizer since the forward pass. If so, it must
         # still load its part of the state that came from another group or from a checkpoint.
         self._engine.live_state.load_late()
@@ -135,7 +131,7 @@ class Optimizer(torch.optim.Optimizer):
             self._optimizer.step()
             for scheduler in self._schedulers:
                 scheduler.step()  # type: ignore[attr-defined]
-            self._stepped_to = self._scheduler_counts()
+            self._scheduler_counts_at_commit = self._scheduler_counts()
         self._script_schedulers.step_decided(decision.committed)
         return decision if loss is None else dataclasses.replace(decision, loss=loss)
 
@@ -143,10 +139,10 @@ class Optimizer(torch.optim.Optimizer):
         """Report to the engine if the job's optimizer of this name is of a different `_kind`."""
         # This raises ConfigError if another object has since been registered under this name.
         self._engine.live_state.check_place(self._name, self._load_as_joiner)
-        if self._their_kind:
+        if self._mismatched_job_kind:
             self._engine.script_differs(
-                f"{self._name!r} is {self._kind} in this group, and {self._their_kind} in the "
-                "others: make optimizers and schedulers alike in every group, those of a later "
+                f"{self._name!r} is {self._kind} in this group, and {self._mismatched_job_kind} in "
+                "the others: make optimizers and schedulers alike in every group, those of a later "
                 "phase when manager.current_step() says so"
             )
 
@@ -154,19 +150,19 @@ class Optimizer(torch.optim.Optimizer):
         """Raise ConfigError if a parameter's gradient is not averaged over the replica groups."""
         # Once a module is wrapped, one check is enough until the script wraps another module.
         wrapped = self._engine.modules.wrapped_so_far
-        if wrapped == 0 or wrapped != self._checked_at:
-            # *Fed* parameters are exempt, since the script derives their gradients from averaged
-            # ones (fed_parameters.py). That is impossible while no module is wrapped.
+        if wrapped == 0 or wrapped != self._modules_at_last_check:
+            # Fed parameters are exempt. But while no module is wrapped, no gradient can have been
+            # derived from an averaged one.
             fed = self._fed.find()
             if not wrapped:
                 fed.clear()
             self._engine.check_averaged(it for it in self._parameters() if id(it) not in fed)
-            self._checked_at = wrapped
+            self._modules_at_last_check = wrapped
 
     def _watch_unaveraged(self) -> None:
         self._fed.watch(it for it in self._parameters() if not self._engine.modules.averages(it))
 
-    def _loose_parameters(self) -> dict[str, torch.Tensor]:
+    def _unregistered_parameters(self) -> dict[str, torch.Tensor]:
         """Return the parameters that belong to no registered module, by index in the optimizer.
 
         No module's state includes them, so joiners get them with the optimizer's state.
@@ -186,11 +182,12 @@ class Optimizer(torch.optim.Optimizer):
     def _check_schedulers(self) -> None:
         """Raise ConfigError if both the script and this optimizer step the schedulers."""
         counts = self._scheduler_counts()
-        if counts and counts == [count + 1 for count in self._stepped_to]:
-            self._stepped_twice += 1
+        counts_if_stepped = [count + 1 for count in self._scheduler_counts_at_commit]
+        if counts and counts == counts_if_stepped:
+            self._double_steps_in_a_row += 1
         else:
-            self._stepped_twice = 0
-        if self._stepped_twice == STEPPED_TWICE_MAX:
+            self._double_steps_in_a_row = 0
+        if self._double_steps_in_a_row == DOUBLE_STEPS_MAX:
             raise ConfigError(
                 "es.Optimizer(…, schedulers=…) steps them after each step, and so does the "
                 "script: leave one out"
@@ -215,7 +212,7 @@ class Optimizer(torch.optim.Optimizer):
         schedulers = self._script_schedulers.find()
         # If the script has loaded a checkpoint by itself, its initial settings are already lost.
         if self._engine.batches_committed == 0:
-            self._edited.note_script(settings_of(self._optimizer, schedulers))
+            self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 
     def _state_for_joiners(self) -> dict[str, Any]:
         schedulers = self._script_schedulers.state_dict()
@@ -223,10 +220,10 @@ class Optimizer(torch.optim.Optimizer):
             "kind": self._kind,
             "schedulers": schedulers,
             "optimizer": state_of(self._optimizer),
-            "began_with": self._edited.state_dict(),
+            "began_with": self._edited_settings.state_dict(),
         }
-        if loose := self._loose_parameters():
-            state["parameters"] = loose
+        if unregistered := self._unregistered_parameters():
+            state["parameters"] = unregistered
         return state
 
     @property
@@ -236,34 +233,34 @@ class Optimizer(torch.optim.Optimizer):
         schedulers = "".join(f" with {name}" for name in self._script_schedulers.find())
         return f"{name_of(self._optimizer)} of {sizes} parameters{schedulers}"
 
-    def _load_as_joiner(self, theirs: dict[str, Any]) -> None:
-        if theirs["kind"] != self._kind:
+    def _load_as_joiner(self, job_state: dict[str, Any]) -> None:
+        if job_state["kind"] != self._kind:
             # The script may be about to change this optimizer, or to make a new one.
-            self._their_kind = theirs["kind"]
+            self._mismatched_job_kind = job_state["kind"]
             return
-        self._their_kind = ""
-        state = theirs["optimizer"]
-        self._script_schedulers.load_state_dict(theirs["schedulers"])
-        differing = _differences(self.param_groups, state.get("param_groups", []))
+        self._mismatched_job_kind = ""
+        optimizer_state = job_state["optimizer"]
+        self._script_schedulers.load_state_dict(job_state["schedulers"])
+        differing = _differences(self.param_groups, optimizer_state.get("param_groups", []))
 
         # Loading replaces the dicts in `param_groups`, but the script may still hold the old dicts
         # to set the learning rate. So copy the loaded values into the old dicts, and keep those.
         groups = self._optimizer.param_groups
-        load_state_of(self._optimizer, state)
-        for own, loaded in zip(groups, self._optimizer.param_groups, strict=True):
-            own.update(loaded)
+        load_state_of(self._optimizer, optimizer_state)
+        for group, loaded in zip(groups, self._optimizer.param_groups, strict=True):
+            group.update(loaded)
         self._optimizer.param_groups = groups
 
         parameters = list(self._parameters())
-        for number, values in theirs.get("parameters", {}).items():
+        for number, values in job_state.get("parameters", {}).items():
             parameters[int(number)].detach().copy_(values)
-        self._edited.load_state_dict(theirs.get("began_with", ()))
+        self._edited_settings.load_state_dict(job_state.get("began_with", ()))
         # Warn if the loaded state overrides the script's settings. Training changes some of them,
         # so once the job has trained, only those that were edited in the script are reported.
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         if is_from_checkpoint or self._engine.batches_committed > 0:
             current = settings_of(self._optimizer, self._script_schedulers.find())
-            self._edited.say_unused(current, is_from_checkpoint=is_from_checkpoint)
+            self._edited_settings.warn_of_unused(current, is_from_checkpoint=is_from_checkpoint)
         elif differing:
             self._engine.advice.overruled(", ".join(differing))
 
@@ -306,13 +303,13 @@ class Optimizer(torch.optim.Optimizer):
         """The wrapped optimizer, under the name that Lightning and accelerate look for."""
         return self._optimizer
 
-    param_groups = _of_wrapped("param_groups")
-    state = _of_wrapped("state")
-    defaults = _of_wrapped("defaults")
+    param_groups = _forwarded("param_groups")
+    state = _forwarded("state")
+    defaults = _forwarded("defaults")
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         self._optimizer.add_param_group(param_group)
-        self._checked_at = 0
+        self._modules_at_last_check = 0
         self._watch_unaveraged()
         # State that came from the job may fit only now, so it is loaded again before the next vote.
         self._engine.live_state.load_again(self._name)
@@ -344,12 +341,12 @@ def _plain_settings(group: dict[str, Any]) -> dict[str, Any]:
     return settings
 
 
-def _differences(own_groups: list[dict[str, Any]], their_groups: list[dict[str, Any]]) -> list[str]:
+def _differences(local_groups: list[dict[str, Any]], job_groups: list[dict[str, Any]]) -> list[str]:
     """Return a few words for each setting that differs between two optimizers' groups."""
     differences = []
-    for own_group, their_group in zip(own_groups, their_groups, strict=False):
-        own = _plain_settings(own_group)
-        theirs = _plain_settings(their_group)
-        differing = [name for name in own.keys() & theirs.keys() if own[name] != theirs[name]]
-        differences += [f"{name}={own[name]} ({theirs[name]} there)" for name in differing]
+    for local_group, job_group in zip(local_groups, job_groups, strict=False):
+        local = _plain_settings(local_group)
+        job = _plain_settings(job_group)
+        differing = [name for name in local.keys() & job.keys() if local[name] != job[name]]
+        differences += [f"{name}={local[name]} ({job[name]} there)" for name in differing]
     return differences

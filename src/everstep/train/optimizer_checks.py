@@ -8,7 +8,7 @@ import torch
 
 from everstep.errors import ConfigError
 from everstep.train.members_group import MembersGroup
-from everstep.train.optimizer_state import is_zero
+from everstep.train.optimizer_state import is_zero_redundancy
 
 
 def check_optimizer(optimizer: Any) -> None:
@@ -18,7 +18,7 @@ def check_optimizer(optimizer: Any) -> None:
             "averaged over the replica groups: use another optimizer"
         )
     # The remaining checks are for torch's ZeroRedundancyOptimizer.
-    if not is_zero(optimizer):
+    if not is_zero_redundancy(optimizer):
         return
     if isinstance(optimizer.process_group, MembersGroup):
         raise ConfigError(
@@ -42,19 +42,19 @@ def check_schedulers(schedulers: Iterable[Any]) -> None:
             raise ConfigError(
                 f"schedulers=[...] has a {kind}, which has no step(): pass the scheduler itself"
             )
-        needed = [
+        required = [
             parameter.name
             for parameter in inspect.signature(scheduler.step).parameters.values()
             if parameter.default is parameter.empty
             and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         ]
-        if not needed:
+        if not required:
             continue
         # Everstep finds an LRScheduler by itself. Any other scheduler has to be registered.
         is_found = isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler)
         register = "" if is_found else 'call manager.register("scheduler", scheduler), '
         raise ConfigError(
-            f"{kind}.step() needs `{needed[0]}`, so es.Optimizer cannot call it: leave it out of "
-            f"schedulers=[...], {register}and call scheduler.step({needed[0]}) yourself. Give it "
+            f"{kind}.step() needs `{required[0]}`, so es.Optimizer cannot call it: leave it out of "
+            f"schedulers=[...], {register}and call scheduler.step({required[0]}) yourself. Give it "
             "the same value in all groups, such as a loss from manager.evaluate()"
         )

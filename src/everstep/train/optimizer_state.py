@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 
-def is_zero(optimizer: torch.optim.Optimizer) -> bool:
+def is_zero_redundancy(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether it is a ZeroRedundancyOptimizer, without importing that class."""
     package = sys.modules.get("torch.distributed.optim")
     return package is not None and isinstance(optimizer, package.ZeroRedundancyOptimizer)
@@ -20,11 +20,11 @@ def is_zero(optimizer: torch.optim.Optimizer) -> bool:
 def name_of(optimizer: Any) -> str:
     """Return the optimizer's class name, plus the number of ranks for a ZeroRedundancyOptimizer."""
     name = type(optimizer).__name__
-    return f"{name} over {optimizer.world_size} ranks" if is_zero(optimizer) else name
+    return f"{name} over {optimizer.world_size} ranks" if is_zero_redundancy(optimizer) else name
 
 
 def state_of(optimizer: Any) -> dict[str, Any]:
-    if is_zero(optimizer):
+    if is_zero_redundancy(optimizer):
         # `optim` is the inner optimizer, which has this rank's part. A scheduler changes settings
         # such as the learning rate only in the outer one.
         _copy_settings(optimizer, optimizer.optim)
@@ -35,7 +35,7 @@ def state_of(optimizer: Any) -> dict[str, Any]:
 
 def load_state_of(optimizer: Any, state: dict[str, Any]) -> None:
     """Load what `state_of` has returned."""
-    if is_zero(optimizer):
+    if is_zero_redundancy(optimizer):
         load_exactly(optimizer.optim, state)
         _copy_settings(optimizer.optim, optimizer)
     else:
@@ -43,8 +43,10 @@ def load_state_of(optimizer: Any, state: dict[str, Any]) -> None:
 
 
 def _copy_settings(source: torch.optim.Optimizer, target: torch.optim.Optimizer) -> None:
-    for theirs, own in zip(source.param_groups, target.param_groups, strict=True):
-        own.update({name: value for name, value in theirs.items() if name != "params"})
+    for source_group, target_group in zip(source.param_groups, target.param_groups, strict=True):
+        target_group.update(
+            {name: value for name, value in source_group.items() if name != "params"}
+        )
 
 
 def load_exactly(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
@@ -78,5 +80,7 @@ def _restored(loaded: Any, saved: Any, parameter: torch.Tensor) -> Any:
         return loaded
     if type(loaded) is type(saved) and type(saved) in (list, tuple) and len(loaded) == len(saved):
         pairs = zip(loaded, saved, strict=True)
-        return type(saved)(_restored(one, other, parameter) for one, other in pairs)
+        return type(saved)(
+            _restored(loaded_item, saved_item, parameter) for loaded_item, saved_item in pairs
+        )
     return saved if isinstance(saved, str) else loaded

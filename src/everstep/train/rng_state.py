@@ -34,22 +34,21 @@ class RngState:
             manager.register("rng", self)
 
     def state_dict(self) -> dict[str, object]:
-        states = {it.name: it.get_state() for it in _generators()}
+        states = {generator.name: generator.get_state() for generator in _generators()}
         return formats.RNG.write({"owner": self._owner} | states)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         state = formats.RNG.read(state)
         # The owner is the "GROUP/RANK" that saved a state. A rank restores its own state exactly,
         # and derives a new seed from that of another. Without a manager there is no owner.
-        own = self._owner
-        if own is None or state["owner"] in (None, own):
-            for generator in _generators(has_cuda="cuda" in state):
+        owner = self._owner
+        if owner is None or state["owner"] in (None, owner):
+            for generator in _generators(with_unused_gpu="cuda" in state):
                 if generator.name in state:
                     generator.set_state(state[generator.name])
             return
-        seed = xxhash.xxh3_64_intdigest(
-            repr((own, state["python"], state["torch"].tolist())).encode()
-        )
+        seed_source = repr((owner, state["python"], state["torch"].tolist()))
+        seed = xxhash.xxh3_64_intdigest(seed_source.encode())
         for generator in _generators():
             # NumPy accepts only seeds of 32 bits.
             generator.seed(seed % (1 << 32))
@@ -66,17 +65,14 @@ class _Generator(NamedTuple):
     seed: Callable[[int], object]
 
 
-def _generators(has_cuda: bool = False) -> Iterator[_Generator]:
-    """Yield the generators that this process uses.
-
-    With `has_cuda`, include the GPU's generator even if this process has not used its GPU yet.
-    """
+def _generators(with_unused_gpu: bool = False) -> Iterator[_Generator]:
+    """Yield the generators that this process uses, and on request that of a GPU it has not used."""
     # torch.manual_seed also seeds the GPUs that are used later.
     yield _Generator("torch", torch.get_rng_state, torch.set_rng_state, torch.manual_seed)
     yield _Generator("python", random.getstate, random.setstate, random.seed)
     cuda = torch.cuda
     is_used = cuda.is_initialized()  # type: ignore[no-untyped-call]
-    if is_used or (has_cuda and cuda.is_available()):
+    if is_used or (with_unused_gpu and cuda.is_available()):
         yield _Generator("cuda", cuda.get_rng_state, cuda.set_rng_state, cuda.manual_seed)
     # A script that has not imported NumPy has drawn nothing from it.
     numpy = sys.modules.get("numpy")

@@ -1,9 +1,9 @@
 """Tracks which samples have been trained on, and divides the rest among the replica groups.
 
-Samples are numbered in one endless stream of *positions*, epoch after epoch. A step cuts the
-uncommitted positions into *blocks* of one batch each. Every member (a replica group that trains)
-has a *slot*, and its j-th batch is block `j * slots + slot`. With three members and two batches
-each:
+Samples are numbered in one endless stream of positions, epoch after epoch. A step cuts the
+uncommitted positions into *blocks* of one batch each, and deals them out round-robin. A member's
+*slot* is its place in that order, so its j-th batch is block `j * slots + slot`. With three members
+and two batches each:
 
     block    0  1  2  3  4  5
     slot     0  1  2  0  1  2
@@ -33,29 +33,31 @@ class SampleStream:
         start = number * batch_size
         end = start + batch_size
         # `start` and `end` index the uncommitted positions: the holes, then all from `cursor` on.
-        holes = len(self.holes)
+        hole_count = len(self.holes)
         positions = self.holes[start:end]
-        positions += range(self.cursor + max(0, start - holes), self.cursor + max(0, end - holes))
+        positions += range(
+            self.cursor + max(0, start - hole_count), self.cursor + max(0, end - hole_count)
+        )
         return positions
 
     def commit(self, numbers: Iterable[int], batch_size: int) -> None:
         """Commit these blocks of the step. The positions of blocks between them become holes."""
-        wanted = sorted(numbers)
-        if not wanted:
+        blocks = sorted(numbers)
+        if not blocks:
             return
-        if wanted == list(range(len(wanted))):
+        if blocks == list(range(len(blocks))):
             # Nearly all steps leave no gap, and need not look at single positions.
-            size = len(wanted) * batch_size
+            size = len(blocks) * batch_size
             self.cursor += max(0, size - len(self.holes))
             self.holes = self.holes[size:]
             return
         taken: set[int] = set()
-        for number in wanted:
+        for number in blocks:
             taken.update(self.block(number, batch_size))
-        reached = max(self.cursor, max(taken) + 1)
-        candidates = [*self.holes, *range(self.cursor, reached)]
+        new_cursor = max(self.cursor, max(taken) + 1)
+        candidates = [*self.holes, *range(self.cursor, new_cursor)]
         self.holes = [position for position in candidates if position not in taken]
-        self.cursor = reached
+        self.cursor = new_cursor
 
     def skip_to(self, position: int) -> None:
         """Skip all uncommitted positions before `position`, so that they are never drawn."""
@@ -78,9 +80,9 @@ def find_overlap(contributions: Contributions) -> str:
     """Return why the samples of these contributions may overlap, or "" if they do not."""
     # Each member reports its own `slot`, and how many `slots` it has counted. That count is 0 if
     # the member uses none of Everstep's samplers.
-    drawing = [it for it in contributions.values() if it.slots]
-    disagree_on_slots = len({it.slots for it in drawing}) > 1
-    share_a_slot = len({it.slot for it in drawing}) < len(drawing)
+    drawing = [contribution for contribution in contributions.values() if contribution.slots]
+    disagree_on_slots = len({contribution.slots for contribution in drawing}) > 1
+    share_a_slot = len({contribution.slot for contribution in drawing}) < len(drawing)
     if disagree_on_slots or share_a_slot:
         return "members drew overlapping samples while the quorum changed; they draw again"
     return ""

@@ -1,14 +1,13 @@
 """A batch sampler with which each sample is trained on once, even as replica groups join or die.
 
-The *quorum* is the replica groups that train together, and each is a *member*. A *position* numbers
-a sample across all epochs, a *block* is the positions of one batch, and a member's *slot* says
-which blocks of a step it draws (sample_stream.py). A DataLoader's workers fetch ahead, so the
-blocks that this member has drawn pass through these places:
+sample_stream.py cuts the samples into *blocks* of one batch each, and gives each member a *slot*,
+which says which blocks of a step it draws. A DataLoader's workers fetch ahead, so the blocks that
+this member has drawn pass through these places:
 
-    drawn for the loader  ->  `_ahead`  ->  given to the script  ->  `_used`  ->  committed
+    drawn for the loader  ->  `_prefetched`  ->  given to the script  ->  `_used`  ->  committed
 
-When the quorum changes, the blocks in `_ahead` may now be another member's. They are forgotten,
-but the loader will still deliver their batches. `_stale` counts those batches, which are dropped.
+When the members change, a prefetched block may now be another member's. The loader will still
+deliver its batch, which is then stale, and is dropped.
 
 With `global_batch_size` the number of steps must not depend on failures. If a step commits without
 a failed member's samples, that many samples are *owed*. The epoch's last steps make up for them by
@@ -21,7 +20,7 @@ import contextlib
 import itertools
 import logging
 from collections.abc import Callable, Generator, Iterable, Iterator, Sized
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import xxhash
@@ -44,16 +43,23 @@ log = logging.getLogger("everstep")
 EPOCHS_MAX = 1 << 40
 _DIGEST_MASK = (1 << 63) - 1
 
-_MORE_STEPS = (
+_MORE_STEPS_WARNING = (
     "%d of %d replica groups made this step, so the epochs take more steps than len(loader) said "
     "at the start, and a schedule of a fixed length runs out. To end at step N, write "
     "`for step in manager.steps(N):`; or give the sampler a global_batch_size "
     "(`everstep help data`)"
 )
-_OTHER_LENGTH = (
+_OTHER_LENGTH_WARNING = (
     "the dataset has %d samples here, and had %d in the state that this group goes on from. By "
     "the samples trained so far the job is in epoch %d of the new one, which has another order"
 )
+
+
+class _Shard(NamedTuple):
+    """This rank draws share `number` of the `total` shares of its group's samples."""
+
+    number: int
+    total: int
 
 
 class DistributedSampler(torch.utils.data.Sampler[list[int]]):
@@ -130,34 +136,33 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         # The next three fields are the job's state, and are equal on every member.
         # The stream's positions before `cursor` are committed, except for those in `holes`.
         self._stream = SampleStream()
-        # With `global_batch_size`: how many samples earlier steps missed, which are still owed.
-        self._owed = 0
+        self._owed_samples = 0
         # The members that made the last committed step. They keep their slots.
         self._contributors: list[str] = []
 
-        # The script's loop runs until the end of `_epoch`. `_epochs` is the argument of `epochs()`,
-        # and 0 outside of that loop.
+        # The script's loop runs until the end of this epoch.
         self._epoch = 0
-        self._epochs = 0
+        # The argument of `epochs()`, and 0 outside of that loop.
+        self._epoch_count = 0
         self._is_endless = False
         # True while the loader is read through `batches()` or `steps()`.
-        self._is_wrapped = False
+        self._is_iterating = False
         self._has_warned_of_steps = False
-        self._has_said_validates = False
+        self._has_warned_of_validation = False
 
-        # A step has `_blocks` blocks, of which this member takes `_share`. With fewer blocks than
-        # slots `_share` may be 0. The member then still gets a batch, which does not count.
         self._slot = 0
         self._slots = 1
-        self._blocks = 1
-        self._share = 1
+        self._step_blocks = 1
+        # How many of the step's blocks this member takes. With fewer blocks than slots it may be 0.
+        # The member then still gets a batch, which does not count.
+        self._local_blocks = 1
 
         # The module's docstring shows how blocks move through these.
-        self._ahead: collections.deque[list[int]] = collections.deque()
-        self._stale = 0
+        self._prefetched: collections.deque[list[int]] = collections.deque()
+        self._stale_batches = 0
         self._used: list[list[int]] = []
         # The number of blocks in `_used` whose gradients have been reduced.
-        self._reduced = 0
+        self._reduced_blocks = 0
 
         self._name = add_source(manager, self, name, "sampler")
 
@@ -172,11 +177,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """
         check_count("epochs", count, 0, EPOCHS_MAX)
         self._engine.start_step()
-        self._find_slot()
+        self._update_slot()
         epoch = self._job_epoch
-        self._epochs = count
+        self._epoch_count = count
         # Do not warn if a later phase may follow: a restarted group skips the finished phases.
-        if epoch >= count > 0 and not self._has_successor:
+        if epoch >= count > 0 and not self._may_have_later_phase:
             log.warning("nothing is left to train: the job has done its %d epochs", count)
         try:
             while epoch < count:
@@ -190,10 +195,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                     epoch = max(epoch, self._job_epoch)
             self._engine.save_after_epoch()
         finally:
-            self._epochs = 0
+            self._epoch_count = 0
 
     @property
-    def _has_successor(self) -> bool:
+    def _may_have_later_phase(self) -> bool:
         """Whether a later phase may follow: there are other samplers, or more state is expected."""
         return self._engine.samples.are_several or self._engine.live_state.expects_more_parts
 
@@ -217,17 +222,17 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """
         self._check_global_batch_size()
         batches = self._endless_batches(loader) if endless else self._batches(loader)
-        return in_steps(self._engine, batches, lambda number: number < self._share)
+        return in_steps(self._engine, batches, lambda number: number < self._local_blocks)
 
     def _check_global_batch_size(self) -> None:
-        ranks = self._shard[1]
-        whole = self._global_batch_size
-        if whole is None or whole % (self._batch_size * ranks) == 0:
+        ranks = self._shard.total
+        global_size = self._global_batch_size
+        if global_size is None or global_size % (self._batch_size * ranks) == 0:
             return
-        each = f"batch_size={self._batch_size}"
+        unit = f"batch_size={self._batch_size}"
         if ranks > 1:
-            each += f" on each of a group's {ranks} ranks"
-        raise ConfigError(f"global_batch_size={whole} must be a multiple of {each}")
+            unit += f" on each of a group's {ranks} ranks"
+        raise ConfigError(f"global_batch_size={global_size} must be a multiple of {unit}")
 
     @property
     def epoch(self) -> int:
@@ -238,25 +243,25 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """Iterate across epochs without end, and skip no samples between them."""
         self._is_endless = True
         self._epoch = EPOCHS_MAX - 1
-        self._epochs = EPOCHS_MAX
+        self._epoch_count = EPOCHS_MAX
         try:
             yield from self._batches(loader)
         finally:
             self._is_endless = False
             self._epoch = self._job_epoch
-            self._epochs = 0
+            self._epoch_count = 0
 
     def _batches(self, loader: Any) -> Generator[Any, None, None]:
         if getattr(loader, "batch_sampler", None) is not self:
             raise ConfigError("the sampler takes a DataLoader made with batch_sampler=this sampler")
         check_not_replaced(self._engine, self, self._name)
-        self._is_wrapped = True
-        self._ahead.clear()
-        self._stale = 0
+        self._is_iterating = True
+        self._prefetched.clear()
+        self._stale_batches = 0
         # The script may have left its last loop with a batch that it did not train on.
         if not self._engine.has_begun_batch:
             self._used.clear()
-        self._forget_moved()
+        self._drop_reassigned()
         try:
             with self._engine.loading():
                 batches = iter(loader)
@@ -265,10 +270,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                     batch = next(batches, _END)
                 if batch is _END:
                     return
-                if self._accept():
+                if self._accept_batch():
                     yield batch
         finally:
-            self._is_wrapped = False
+            self._is_iterating = False
 
     def set_epoch(self, epoch: int) -> None:
         """Let the next loop run until the end of this epoch, and skip what is left before it.
@@ -280,23 +285,23 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def __iter__(self) -> Iterator[list[int]]:
         """Yield batches of indices to the DataLoader, until the epoch's samples are drawn."""
-        if not self._is_wrapped:
+        if not self._is_iterating:
             raise ConfigError(
                 "iterate over sampler.batches(loader): the loader itself may fetch for other "
                 "members"
             )
-        while not self._ends_here():
+        while not self._is_epoch_over():
             self._engine.start_step()
             self._skip_to(self._epoch)
-            self._find_slot()
-            number = len(self._used) + len(self._ahead)
+            self._update_slot()
+            number = len(self._used) + len(self._prefetched)
             block = self._draw(number)
             is_beyond = self._is_beyond_epoch(number)
-            if is_beyond and not self._ahead:
+            if is_beyond and not self._prefetched:
                 return
             # Whether the epoch really ends here is known only once the earlier steps are decided.
-            # Until then the loader is kept busy with a batch that `_accept` will drop.
-            self._ahead.append([] if is_beyond else block)
+            # Until then the loader is kept busy with a batch that `_accept_batch` will drop.
+            self._prefetched.append([] if is_beyond else block)
             yield [self._index(position) for position in block]
 
     def __len__(self) -> int:
@@ -309,20 +314,22 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         slots = self._slots
         if not self._engine.has_begun:
             slot = 0
-            slots = self._engine.announced_groups * self._shard[1]
+            slots = self._engine.announced_groups * self._shard.total
         blocks = self._usual_blocks(slots)
         epoch = self._job_epoch if self._is_endless else self._epoch
-        left = (epoch + 1) * self._length - self._reached
-        steps = _divide_up(max(0, left), self._batch_size * blocks)
+        samples_left = (epoch + 1) * self._length - self._epoch_position
+        steps = _divide_up(max(0, samples_left), self._batch_size * blocks)
         if steps == 0:
             return 0
 
-        def share(extra: int) -> int:
-            return max(1, len(range(slot, blocks + extra * self._shard[1], slots)))
+        def batches_in_step(extra: int) -> int:
+            step_blocks = blocks + extra * self._shard.total
+            return max(1, _blocks_for_slot(slot, slots, step_blocks))
 
         # The owed blocks are spread over the steps, so some steps are larger than the others.
-        extra, larger_steps = divmod(self._owed_to_each_rank, steps)
-        return (steps - larger_steps) * share(extra) + larger_steps * share(extra + 1)
+        extra, larger_steps = divmod(self._owed_blocks_per_rank, steps)
+        smaller_steps = steps - larger_steps
+        return smaller_steps * batches_in_step(extra) + larger_steps * batches_in_step(extra + 1)
 
     def __bool__(self) -> bool:
         """Return True. Scripts test `if sampler:`, and the length is 0 at the end of an epoch."""
@@ -344,7 +351,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             "cursor": self._stream.cursor,
             "holes": list(self._stream.holes),
             "contributors": list(self._contributors),
-            "owed": self._owed,
+            "owed": self._owed_samples,
             "length": self._length,
         }
         return formats.SAMPLER.write(state)
@@ -358,15 +365,15 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._stream.cursor = state["cursor"]
         self._stream.holes = list(state["holes"])
         owed_blocks = state["owed"] // self._batch_size if self._global_batch_size else 0
-        self._owed = owed_blocks * self._batch_size
+        self._owed_samples = owed_blocks * self._batch_size
         # The members that made a checkpoint's last step are gone, and need no slot.
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         self._contributors = [] if is_from_checkpoint else list(state["contributors"])
         if state["length"] not in (None, self._length):
-            log.warning(_OTHER_LENGTH, self._length, state["length"], self._job_epoch)
-        self._forget_ahead()
-        self._forget_moved()
-        epoch = min(self._job_epoch, self._epochs - 1)
+            log.warning(_OTHER_LENGTH_WARNING, self._length, state["length"], self._job_epoch)
+        self._drop_prefetched()
+        self._drop_reassigned()
+        epoch = min(self._job_epoch, self._epoch_count - 1)
         if epoch > self._epoch:
             # This group has rejoined within its loop over `epochs`, and the job is further on.
             log.warning(
@@ -385,11 +392,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
         `weight` is the number of batches in this rank's gradients. With 0 they do not count.
         """
-        self._reduced = len(self._used)
+        self._reduced_blocks = len(self._used)
         if not self._used:
             # A second optimizer is stepping. The first optimizer's step has committed the batch.
-            return Contribution(weight=min(self._share, 1))
-        if not self._share:
+            return Contribution(weight=min(self._local_blocks, 1))
+        if not self._local_blocks:
             return Contribution(
                 slot=self._slot, slots=self._slots, batch_size=self._batch_size, weight=0
             )
@@ -410,12 +417,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """Return why these contributions must not commit together, or ""."""
         # In the usual step, all slots are filled in order and all members have drawn equally often.
         # Then `common` returns one contribution that stands for all, and otherwise None.
-        if contributions.common(self._shard[1]) is not None:
+        if contributions.common(self._shard.total) is not None:
             return ""
         # `slots` is 0 for a member that has drawn nothing from a sampler in this step.
-        drawing = [c for c in contributions.values() if c.slots]
-        if len({c.batch_size for c in drawing}) > 1:
-            sizes = sorted({c.batch_size for c in drawing})
+        drawing = [drawn for drawn in contributions.values() if drawn.slots]
+        sizes = sorted({drawn.batch_size for drawn in drawing})
+        if len(sizes) > 1:
             return (
                 f"replica groups draw batches of different sizes {sizes}; give all the same "
                 "batch_size"
@@ -429,7 +436,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if decision.committed:
             numbers = list(self._blocks_of(decision.contributions))
             if numbers:
-                self._count_absent(decision.contributions)
+                self._account_for_absent(decision.contributions)
             self._stream.commit(numbers, self._batch_size)
             self._contributors = [str(member) for member in decision.contributions]
         elif self._may_be_last_step:
@@ -439,11 +446,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._used.clear()
         else:
             # What was drawn since the last backward pass belongs to the next step.
-            del self._used[: self._reduced]
-        self._reduced = 0
-        self._forget_moved()
-        if self._ahead and not self._is_current(self._ahead[0]):
-            self._forget_ahead()
+            del self._used[: self._reduced_blocks]
+        self._reduced_blocks = 0
+        self._drop_reassigned()
+        if self._prefetched and not self._is_next_block(self._prefetched[0]):
+            self._drop_prefetched()
 
     def _blocks_of(self, contributions: Contributions) -> Iterable[int]:
         """Return the numbers of all blocks that any rank has trained on in this step.
@@ -455,66 +462,67 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         common = contributions.common(shards)
         if common is not None:
             return range(common.draws * common.slots)
-        # A group's ranks have consecutive slots, of which `c.slot - shard` is the first.
+        # A group's ranks have consecutive slots, of which `drawn.slot - shard` is the first.
         return [
-            self._number(draw, c.slot - shard + other, c.slots)
-            for c in contributions.values()
-            if c.slots
-            for draw in range(c.draws)
-            for other in range(shards)
+            self._block_number(draw, drawn.slot - shard + offset, drawn.slots)
+            for drawn in contributions.values()
+            if drawn.slots
+            for draw in range(drawn.draws)
+            for offset in range(shards)
         ]
 
     # ---- the number of steps
 
-    def _count_absent(self, contributions: Contributions) -> None:
-        """Update `_owed` after a committed step, or warn once that the epochs take more steps.
+    def _account_for_absent(self, contributions: Contributions) -> None:
+        """Update the owed samples after a committed step, or warn once that epochs take more steps.
 
         Call this before the step is committed to `_stream`.
         """
         if self._global_batch_size is not None:
             change = self._missing_blocks(contributions) - self._extra_blocks
-            self._owed = max(0, self._owed + change * self._batch_size)
+            self._owed_samples = max(0, self._owed_samples + change * self._batch_size)
         elif len(contributions) < self._engine.announced_groups and not self._has_warned_of_steps:
             self._has_warned_of_steps = True
-            # Only rank 0 of the first member logs the warning.
-            is_first = self._engine.rank_name == f"{next(iter(contributions)).replica_id}/0"
+            first_member = next(iter(contributions))
+            is_logging_rank = self._engine.rank_name == f"{first_member.replica_id}/0"
             # A loop with endless epochs, such as a trainer's, counts the steps and gets no warning.
-            if is_first and self._epochs < EPOCHS_MAX:
-                log.warning(_MORE_STEPS, len(contributions), self._engine.announced_groups)
+            if is_logging_rank and self._epoch_count < EPOCHS_MAX:
+                log.warning(_MORE_STEPS_WARNING, len(contributions), self._engine.announced_groups)
 
     def _missing_blocks(self, contributions: Contributions) -> int:
         """Count the blocks of this step whose slots nobody has filled."""
         shard, shards = self._shard
         if contributions.common(shards) is not None:
             return 0
-        drawing = [c for c in contributions.values() if c.slots]
+        drawing = [drawn for drawn in contributions.values() if drawn.slots]
         if not drawing:
             return 0
         slots = drawing[0].slots
-        filled = {c.slot - shard + other for c in drawing for other in range(shards)}
-        blocks = self._blocks_a_step(slots)
-        return sum(len(range(slot, blocks, slots)) for slot in range(slots) if slot not in filled)
+        filled = {drawn.slot - shard + offset for drawn in drawing for offset in range(shards)}
+        blocks = self._blocks_per_step(slots)
+        unfilled = (slot for slot in range(slots) if slot not in filled)
+        return sum(_blocks_for_slot(slot, slots, blocks) for slot in unfilled)
 
     @property
     def _steps_left(self) -> int:
         """Count the steps of `global_batch_size` that this epoch has left when nothing fails."""
         assert self._global_batch_size is not None
-        left = (self._job_epoch + 1) * self._length - self._reached
-        return _divide_up(left, self._global_batch_size)
+        samples_left = (self._job_epoch + 1) * self._length - self._epoch_position
+        return _divide_up(samples_left, self._global_batch_size)
 
     @property
     def _may_be_last_step(self) -> bool:
         """Whether the job may end with this step. Outside of `epochs` any epoch may be the last."""
         if self._global_batch_size is None or self._steps_left > 1:
             return False
-        return self._reached + self._global_batch_size >= self._epochs * self._length
+        return self._epoch_position + self._global_batch_size >= self._epoch_count * self._length
 
     @property
-    def _reached(self) -> int:
+    def _epoch_position(self) -> int:
         """Return the position that determines the job's epoch. Owed samples count as done."""
         if self._global_batch_size is None:
             return self._stream.first_uncommitted
-        return self._stream.cursor - len(self._stream.holes) + self._owed
+        return self._stream.cursor - len(self._stream.holes) + self._owed_samples
 
     @property
     def _extra_blocks(self) -> int:
@@ -522,78 +530,77 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
         It is a multiple of a group's ranks, since all ranks of a group must draw equally often.
         """
-        if not self._owed:
+        if not self._owed_samples:
             return 0
-        return self._owed_to_each_rank // self._steps_left * self._shard[1]
+        return self._owed_blocks_per_rank // self._steps_left * self._shard.total
 
     @property
-    def _owed_to_each_rank(self) -> int:
-        """Return the number of owed blocks, divided by the number of a group's ranks."""
-        return self._owed // self._batch_size // self._shard[1]
+    def _owed_blocks_per_rank(self) -> int:
+        return self._owed_samples // self._batch_size // self._shard.total
 
     def _skip_to(self, epoch: int) -> None:
         """Skip the remaining samples of the epochs before `epoch`."""
         if self._job_epoch < epoch and not self._is_endless:
-            self._owed = 0
+            self._owed_samples = 0
             self._stream.skip_to(epoch * self._length)
 
     # ---- drawing
 
-    def _accept(self) -> bool:
+    def _accept_batch(self) -> bool:
         """Return whether the batch that the loader has just delivered is still this member's."""
         if not self._engine.samples.have_drawn:
             # The script may have reduced a tensor of its own after the last step.
             self._engine.skip_open_step()
-        ends_here = self._ends_here()
+        ends_here = self._is_epoch_over()
         if not ends_here:
             self._engine.start_step()
-        if self._stale:
-            self._stale -= 1
+        if self._stale_batches:
+            self._stale_batches -= 1
             return False
-        block = self._ahead.popleft()
-        if ends_here or not self._is_current(block):
-            self._forget_ahead()
+        block = self._prefetched.popleft()
+        if ends_here or not self._is_next_block(block):
+            self._drop_prefetched()
             return False
         self._used.append(block)
         # A second batch without a step, with gradients turned off, suggests a validation loop.
         if len(self._used) == 2 and not torch.is_grad_enabled():
-            self._note_draws_without_gradients()
+            self._warn_of_validation_loop()
         return True
 
-    def _note_draws_without_gradients(self) -> None:
-        if self._engine.samples.are_several and not self._has_said_validates:
-            self._has_said_validates = True
+    def _warn_of_validation_loop(self) -> None:
+        if self._engine.samples.are_several and not self._has_warned_of_validation:
+            self._has_warned_of_validation = True
             self._engine.advice.validates_with_sampler()
 
-    def _ends_here(self) -> bool:
+    def _is_epoch_over(self) -> bool:
         """Return whether the epoch is over. It ends only between two steps."""
         return not self._used and self._engine.ends_epoch(self._job_epoch > self._epoch)
 
-    def _is_current(self, block: list[int]) -> bool:
+    def _is_next_block(self, block: list[int]) -> bool:
         """Return whether this is the block that this member takes next."""
-        self._find_slot()
+        self._update_slot()
         return not self.is_at_end and block == self._draw(len(self._used))
 
-    def _forget_moved(self) -> None:
+    def _drop_reassigned(self) -> None:
         """Forget the blocks that the script holds, if they are no longer this member's."""
         if self._used:
-            self._find_slot()
+            self._update_slot()
             if self._used[0] != self._draw(0):
                 self._used.clear()
 
     def _draw(self, number: int) -> list[int]:
         """Return the positions of this member's batch `number`, counted from the current step."""
         # With fewer blocks than slots, a slot without a block repeats another slot's batch.
-        slot = self._slot % self._blocks_a_step(self._slots)
-        return self._stream.block(self._number(number, slot, self._slots), self._batch_size)
+        slot = self._slot % self._blocks_per_step(self._slots)
+        return self._stream.block(self._block_number(number, slot, self._slots), self._batch_size)
 
-    def _number(self, draw: int, slot: int, slots: int) -> int:
+    def _block_number(self, draw: int, slot: int, slots: int) -> int:
         """Return the number of the block that the member in `slot` gets in this draw."""
-        blocks = self._blocks_a_step(slots)
-        step, draw = divmod(draw, len(range(slot, blocks, slots)))
-        return step * blocks + draw * slots + slot
+        blocks = self._blocks_per_step(slots)
+        step, draw_in_step = divmod(draw, _blocks_for_slot(slot, slots, blocks))
+        return step * blocks + draw_in_step * slots + slot
 
-    def _blocks_a_step(self, slots: int) -> int:
+    def _blocks_per_step(self, slots: int) -> int:
         return self._usual_blocks(slots) + self._extra_blocks
 
     def _usual_blocks(self, slots: int) -> int:
@@ -606,14 +613,14 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
         The first position of the batch's step decides, so all members agree on where an epoch ends.
         """
-        steps_ahead = number // max(1, self._share)
+        steps_ahead = number // max(1, self._local_blocks)
         if self._global_batch_size is None:
-            first = self._stream.block(steps_ahead * self._blocks, self._batch_size)[0]
+            first = self._stream.block(steps_ahead * self._step_blocks, self._batch_size)[0]
         else:
-            first = self._reached + steps_ahead * self._global_batch_size
+            first = self._epoch_position + steps_ahead * self._global_batch_size
         return first >= (self._epoch + 1) * self._length
 
-    def _find_slot(self) -> None:
+    def _update_slot(self) -> None:
         """Work out this rank's slot and share from the members of the step at hand."""
         members, me = self._engine.members()
         groups = slots_of(self._contributors, members)
@@ -623,30 +630,31 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         shard, shards = self._shard
         slot = groups.index(me) * shards + shard
         slots = len(groups) * shards
-        if self._reduced and (slot, slots) != (self._slot, self._slots):
+        if self._reduced_blocks and (slot, slots) != (self._slot, self._slots):
             # The blocks in `_used` are from a step that a GradScaler has skipped. Drop them, since
             # a member that has just joined has no such blocks.
             self._used.clear()
-            self._reduced = 0
+            self._reduced_blocks = 0
         self._slot = slot
         self._slots = slots
-        self._blocks = self._blocks_a_step(slots)
-        self._share = len(range(slot, self._blocks, slots))
+        self._step_blocks = self._blocks_per_step(slots)
+        self._local_blocks = _blocks_for_slot(slot, slots, self._step_blocks)
 
     @property
     def _job_epoch(self) -> int:
-        return self._reached // self._length
+        return self._epoch_position // self._length
 
     @property
-    def _shard(self) -> tuple[int, int]:
-        """The pair (i, n): this rank draws the i-th of n shares of its group's samples."""
+    def _shard(self) -> _Shard:
         if self._given_shard is not None:
-            return self._given_shard
-        return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
+            return _Shard(*self._given_shard)
+        if self._engine.modules.share_batches:
+            return _Shard(number=0, total=1)
+        return _Shard(*self._engine.group_place())
 
-    def _forget_ahead(self) -> None:
-        self._stale += len(self._ahead)
-        self._ahead.clear()
+    def _drop_prefetched(self) -> None:
+        self._stale_batches += len(self._prefetched)
+        self._prefetched.clear()
 
     def _index(self, position: int) -> int:
         """Return the dataset's index for a position in the sample stream."""
@@ -655,9 +663,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             return offset
         if epoch not in self._orders:
             generator = torch.Generator(device="cpu").manual_seed(self._seed + epoch)
-            self._orders = {e: order for e, order in self._orders.items() if e >= epoch - 1}
+            self._orders = {
+                kept: order for kept, order in self._orders.items() if kept >= epoch - 1
+            }
             self._orders[epoch] = torch.randperm(self._length, generator=generator, device="cpu")
         return int(self._orders[epoch][offset])
+
+
+def _blocks_for_slot(slot: int, slots: int, step_blocks: int) -> int:
+    """Return how many of a step's blocks this slot gets when they are dealt out in turn."""
+    return len(range(slot, step_blocks, slots))
 
 
 def _divide_up(dividend: int, divisor: int) -> int:

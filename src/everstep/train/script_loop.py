@@ -36,8 +36,8 @@ class Steps:
         repeats = 0
         while step < self._count:
             yield step
-            before, step = step, self._step_to_make(self._count)
-            repeats = repeats + 1 if step == before else 0
+            previous_step, step = step, self._step_to_make(self._count)
+            repeats = repeats + 1 if step == previous_step else 0
             if repeats == ITERATIONS_WITHOUT_STEP_MAX:
                 raise ConfigError(
                     f"the loop over manager.steps() has run {repeats} times without a committed "
@@ -49,17 +49,17 @@ class Steps:
 class IsMain:
     """`manager.is_main`: a truth value that is looked up whenever it is tested."""
 
-    def __init__(self, look: Callable[[], bool]) -> None:
-        self._look = look
+    def __init__(self, is_main: Callable[[], bool]) -> None:
+        self._is_main = is_main
 
     def __bool__(self) -> bool:
-        return self._look()
+        return self._is_main()
 
     def __int__(self) -> int:
-        return int(self._look())
+        return int(self._is_main())
 
     def __eq__(self, other: object) -> bool:
-        return self._look() == other
+        return self._is_main() == other
 
     def __repr__(self) -> str:
-        return repr(self._look())
+        return repr(self._is_main())

@@ -32,9 +32,9 @@ class ScriptSchedulers:
         self._optimizers = optimizers
         self._found: dict[str, Any] | None = None
         self._snapshot: _Snapshot | None = None
-        # True if the script steps the schedulers after each step, False if after each epoch. This
-        # is learned from what the script does after the first committed step, and None until then.
-        self._follows_steps: bool | None = None
+        # This is False if the script steps the schedulers once per epoch. It is learned from what
+        # the script does after the first committed step, and None until then.
+        self._is_stepped_per_step: bool | None = None
 
     def find(self) -> dict[str, Any]:
         """Return the schedulers, under names that are the same in every group.
@@ -44,23 +44,30 @@ class ScriptSchedulers:
         if self._found is None:
             schedulers = _schedulers_of(self._optimizers)
             # The state of a SequentialLR, say, contains that of the schedulers within it.
-            inner = [it for outer in schedulers for it in vars(outer).get("_schedulers", ())]
-            outer = [it for it in schedulers if it not in inner]
+            inner = [
+                scheduler
+                for outer in schedulers
+                for scheduler in vars(outer).get("_schedulers", ())
+            ]
+            outer = [scheduler for scheduler in schedulers if scheduler not in inner]
             # Sort them, since the order of `gc.get_referrers` changes with each garbage collection.
-            outer.sort(key=lambda it: type(it).__name__)
-            self._found = {f"{type(it).__name__} {number}": it for number, it in enumerate(outer)}
+            outer.sort(key=lambda scheduler: type(scheduler).__name__)
+            self._found = {
+                f"{type(scheduler).__name__} {number}": scheduler
+                for number, scheduler in enumerate(outer)
+            }
         return self._found
 
     def before_step(self) -> None:
-        """Learn `_follows_steps` if it is still unknown, and call `take_back`."""
-        if self._snapshot is not None and self._follows_steps is None:
-            self._follows_steps = self._states() != self._snapshot.states
+        """Learn how often the script steps the schedulers, or undo what followed an abort."""
+        if self._snapshot is not None and self._is_stepped_per_step is None:
+            self._is_stepped_per_step = self._states() != self._snapshot.states
             self._snapshot = None
-        self.take_back()
+        self.undo_aborted_step()
 
-    def take_back(self) -> None:
+    def undo_aborted_step(self) -> None:
         """Undo the `scheduler.step()` that has followed an aborted step."""
-        if self._snapshot is None or not self._follows_steps:
+        if self._snapshot is None or not self._is_stepped_per_step:
             return
         for scheduler, state in zip(self.find().values(), self._snapshot.states, strict=True):
             scheduler.load_state_dict(copy.deepcopy(state))
@@ -70,21 +77,21 @@ class ScriptSchedulers:
             group.update(settings)
 
     def step_decided(self, is_committed: bool) -> None:
-        """Take a snapshot if it is needed to learn `_follows_steps`, or for `take_back`."""
+        """Take a snapshot if `before_step` will need one."""
         self._snapshot = None
-        is_learning = self._follows_steps is None
-        # `_follows_steps` is learned after a committed step. `take_back` acts after an aborted one.
+        is_learning = self._is_stepped_per_step is None
+        # Learning needs the state after a committed step, and undoing that after an aborted one.
         is_needed = is_committed if is_learning else not is_committed
         if self.find() and is_needed:
             settings = [_copy_of_settings(group) for group in self._optimizers[0].param_groups]
             self._snapshot = _Snapshot(self._states(), settings)
 
     def _states(self) -> list[Any]:
-        return [copy.deepcopy(it.state_dict()) for it in self.find().values()]
+        return [copy.deepcopy(scheduler.state_dict()) for scheduler in self.find().values()]
 
     def state_dict(self) -> dict[str, Any]:
-        self.take_back()
-        return {name: it.state_dict() for name, it in self.find().items()}
+        self.undo_aborted_step()
+        return {name: scheduler.state_dict() for name, scheduler in self.find().items()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for name, scheduler in self.find().items():

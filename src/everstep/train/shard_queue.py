@@ -4,8 +4,8 @@ Shards are read in order, and a member (a replica group that trains) keeps its s
 a member dies, its shard is the next one to be handed out. The queue depends on the committed steps
 alone, so every member computes the same queue without communication.
 
-A member's *slot* is its number among the readers of a step. Its *path* is the shards, at most two,
-that it may read in that step.
+A member's *slot* is its number among the readers of a step. Its *path* is the shards that it may
+read in that step: its current one, and the one that follows if that ends.
 """
 
 from collections.abc import Mapping
@@ -42,12 +42,12 @@ class ShardQueue:
         held = [*self.readers.values()] + [NO_SHARD] * newcomers
         free = sorted(self.begun.keys() - set(held))
         free += range(self.next, min(self.shards, self.next + 2 * slots))
-        waiting = iter(free)
+        unassigned = iter(free)
         # Every slot gets its first shard before any slot gets a second.
-        firsts = [next(waiting, NO_SHARD) if shard == NO_SHARD else shard for shard in held]
+        firsts = [next(unassigned, NO_SHARD) if shard == NO_SHARD else shard for shard in held]
         paths = []
         for first in firsts:
-            second = next(waiting, NO_SHARD)
+            second = next(unassigned, NO_SHARD)
             paths.append([shard for shard in (first, second) if shard != NO_SHARD])
         return paths
 
@@ -57,16 +57,18 @@ class ShardQueue:
         self.readers = {}
         for reader, reading in readings.items():
             path = paths[reading.slot]
-            # `draws` counts all batches that the member has read, `further` those from the second
-            # shard, and `ended` the finished shards. It has reached at most one shard beyond those.
+            # `draws` counts all batches that the member has read, and `further` those of them that
+            # are from its second shard.
             drawn = (reading.draws - reading.further, reading.further)
-            for shard, batches in zip(path[: reading.ended + 1], drawn, strict=False):
+            finished_shards = path[: reading.ended]
+            reached_shards = path[: reading.ended + 1]
+            for shard, batches in zip(reached_shards, drawn, strict=False):
                 self._begin(shard)
                 self.begun[shard] += batches
-            for shard in path[: reading.ended]:
+            for shard in finished_shards:
                 del self.begun[shard]
-            rest = path[reading.ended :]
-            self.readers[reader] = rest[0] if rest else NO_SHARD
+            unfinished = path[reading.ended :]
+            self.readers[reader] = unfinished[0] if unfinished else NO_SHARD
 
     def _begin(self, shard: int) -> None:
         """Mark this shard as begun, and any unread shards before it, so that none is skipped.

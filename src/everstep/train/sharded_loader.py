@@ -78,36 +78,33 @@ class ShardedLoader(Generic[Shard]):
             check_count("batches_per_step", batches_per_step, 1, 1 << 20)
         self._engine = engine
         self._shards = shards
-        self._open_shard = open_shard
+        self._make_loader = open_shard
         self._batches_per_step = batches_per_step
 
         # The next three fields are the job's state, and are equal on every member.
         self._queue = ShardQueue(len(shards))
-        # A *history* is one unbroken run of the job, from step 0 or from a checkpoint. This is the
-        # id of the history in which `_queue.readers` were recorded.
+        # The id of the history in which `_queue.readers` were recorded. A resume begins a new one.
         self._history = ""
         # For each shard in progress, the newest loader state that its reader has shared.
-        self._states: dict[int, LoaderState] = {}
+        self._loader_states: dict[int, LoaderState] = {}
 
-        # In the current step this group has slot `_slot` of `_slots`, and takes `_share` batches.
         self._slot = 0
         self._slots = 1
-        self._share = 1
+        # How many of the current step's batches this group takes.
+        self._local_batches = 1
         # The shards, at most two, that this group may read in the step. It is None between steps.
         self._path: list[int] | None = None
-        self._open: dict[int, OpenShard] = {}
-        # The number of shards of the path that have ended.
-        self._ended = 0
+        self._open_shards: dict[int, OpenShard] = {}
+        self._ended_shards = 0
         # For each shard of the path: the batches drawn, and how many of them have been reduced.
         # The initial 1 lets this group's gradients count in a step before the first draw.
         self._drawn = [1, 0]
         self._reduced = [0, 0]
-        # The number of batches that the script has been given since the last reduction.
-        self._held = 0
+        self._unreduced_batches = 0
         # This holds the last batch, which is given again when no other is left.
-        self._latest: list[Any] = []
+        self._latest_batch: list[Any] = []
         # The table in which `before_vote` gathers the loaders' states, with a row for each slot.
-        self._exchange: torch.Tensor | None = None
+        self._state_table: torch.Tensor | None = None
 
         self._name = add_source(manager, self, name, "loader")
 
@@ -126,12 +123,14 @@ class ShardedLoader(Generic[Shard]):
         Call `backward()` once for each batch, and do not divide the loss. The last call averages
         the gradients over all batches of the step, whoever had them.
         """
-        if self._batches_per_step is not None and self._batches_per_step % self._place()[1]:
+        if self._batches_per_step is not None and self._batches_per_step % self._reading_ranks():
             raise ConfigError(
                 f"batches_per_step={self._batches_per_step} must be a multiple of a group's ranks"
             )
         return in_steps(
-            self._engine, self._batches(), lambda number: number < self._share and self._has_more()
+            self._engine,
+            self._batches(),
+            lambda number: number < self._local_batches and self._has_more(),
         )
 
     def state_dict(self) -> dict[str, object]:
@@ -140,7 +139,7 @@ class ShardedLoader(Generic[Shard]):
             "begun": [[*item] for item in self._queue.begun.items()],
             "readers": [[*item] for item in self._queue.readers.items()],
             "history": self._history,
-            "states": [[shard, *state] for shard, state in self._states.items()],
+            "states": [[shard, *state] for shard, state in self._loader_states.items()],
         }
         return formats.SHARDED_LOADER.write(state)
 
@@ -150,9 +149,9 @@ class ShardedLoader(Generic[Shard]):
         self._queue.begun = dict(state["begun"])
         self._queue.readers = dict(state["readers"])
         self._history = state["history"]
-        self._states = {shard: LoaderState(*rest) for shard, *rest in state["states"]}
+        self._loader_states = {shard: LoaderState(*rest) for shard, *rest in state["states"]}
         self._path = None
-        self._open = {}
+        self._open_shards = {}
 
     # ---- drawing
 
@@ -160,7 +159,7 @@ class ShardedLoader(Generic[Shard]):
         check_not_replaced(self._engine, self, self._name)
         # The script may have left its last loop with a batch that it did not train on.
         if not self._engine.has_begun_batch:
-            self._give_back()
+            self._rewind()
         while True:
             if self._path is None:
                 if not self._engine.samples.have_drawn:
@@ -172,34 +171,37 @@ class ShardedLoader(Generic[Shard]):
             if self._queue.has_ended:
                 return
             if self._path is None:
-                self._begin()
+                self._plan_step()
             with self._engine.loading():
                 batch = self._draw()
             yield batch
 
-    def _begin(self) -> None:
+    def _plan_step(self) -> None:
         """Work out this group's slot, path and share for the step at hand."""
-        self._forget_the_dead()
+        self._drop_readers_after_resume()
         members, me = self._engine.members()
-        slots = slots_of([*self._queue.readers], members)
+        readers = slots_of([*self._queue.readers], members)
         # A group that has just been left out of the job has no slot. Its batches will not count.
-        if me in slots:
-            self._slot = slots.index(me)
-            self._slots = len(slots)
+        if me in readers:
+            self._slot = readers.index(me)
+            self._slots = len(readers)
         paths = self._queue.paths(self._slots)
         self._path = paths[self._slot]
         self._drawn = [0, 0]
-        self._ended = 0
-        self._share = 1 if self._path else 0
+        self._ended_shards = 0
+        self._local_batches = 1 if self._path else 0
         if self._batches_per_step is not None and self._path:
             # The groups that still have a shard deal the step's batches out among themselves.
-            busy = [slot for slot, path in enumerate(paths) if path]
-            each = self._batches_per_step // self._place()[1]
+            busy_slots = [slot for slot, path in enumerate(paths) if path]
+            per_rank = self._batches_per_step // self._reading_ranks()
             # Batches are dealt in turn, so the first groups get one more if there is a remainder.
-            self._share = len(range(busy.index(self._slot), each, len(busy)))
-        self._open = {shard: it for shard, it in self._open.items() if shard in self._path}
+            number = busy_slots.index(self._slot)
+            self._local_batches = len(range(number, per_rank, len(busy_slots)))
+        self._open_shards = {
+            shard: it for shard, it in self._open_shards.items() if shard in self._path
+        }
 
-    def _forget_the_dead(self) -> None:
+    def _drop_readers_after_resume(self) -> None:
         """Free all shards if the job has resumed from a checkpoint, whose readers are gone."""
         # The text of the lineage begins with the id of the history.
         history = self._engine.lineage().partition(":")[0]
@@ -208,47 +210,55 @@ class ShardedLoader(Generic[Shard]):
             self._queue.readers = {}
 
     def _draw(self) -> Any:
-        self._held += 1
-        if self._share and self._has_more():
+        self._unreduced_batches += 1
+        if self._local_batches and self._has_more():
             assert self._path is not None
-            self._latest = [self._opened(self._path[self._ended]).take()]
-            self._drawn[self._ended] += 1
-        elif not self._latest:
-            self._latest = [self._any_batch()]
-        return self._latest[0]
+            self._latest_batch = [self._get_or_open(self._path[self._ended_shards]).take()]
+            self._drawn[self._ended_shards] += 1
+        elif not self._latest_batch:
+            self._latest_batch = [self._filler_batch()]
+        return self._latest_batch[0]
 
     def _has_more(self) -> bool:
         """Return whether the path has another batch. Move on to its second shard as needed."""
         assert self._path is not None
-        while self._ended < len(self._path) and self._opened(self._path[self._ended]).has_ended:
-            self._ended += 1
-        return self._ended < len(self._path)
+        while self._ended_shards < len(self._path):
+            if not self._get_or_open(self._path[self._ended_shards]).has_ended:
+                return True
+            self._ended_shards += 1
+        return False
 
-    def _opened(self, shard: int) -> OpenShard:
+    def _get_or_open(self, shard: int) -> OpenShard:
         """Return this shard, opened at its last committed batch."""
-        begins_at = self._queue.begun.get(shard, 0)
-        if shard not in self._open or self._open[shard].committed != begins_at:
+        start_batch = self._queue.begun.get(shard, 0)
+        if shard not in self._open_shards or self._open_shards[shard].committed != start_batch:
             # Opening may take long, and the other groups must not take that for a hang.
             with self._engine.section("loader"):
-                self._open[shard] = OpenShard(
-                    functools.partial(self._open_shard, self._shards[shard]),
-                    begins_at,
-                    self._states.get(shard),
-                    place=self._place(),
+                rank, ranks = self._place()
+                self._open_shards[shard] = OpenShard(
+                    functools.partial(self._make_loader, self._shards[shard]),
+                    start_batch,
+                    self._loader_states.get(shard),
+                    rank=rank,
+                    ranks=ranks,
                     state_every=self.STATE_EVERY,
                 )
-        return self._open[shard]
+        return self._open_shards[shard]
 
-    def _any_batch(self) -> Any:
+    def _filler_batch(self) -> Any:
         """Return a filler batch for a group that never had a shard. Its gradients do not count."""
         for shard in self._shards:
-            for batch in self._open_shard(shard):
+            for batch in self._make_loader(shard):
                 return batch
         raise ConfigError("no shard holds a batch")
 
     def _place(self) -> tuple[int, int]:
         """Return this rank's number and how many ranks take a shard's batches in turn."""
         return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
+
+    def _reading_ranks(self) -> int:
+        _, ranks = self._place()
+        return ranks
 
     # ---- what the engine calls
 
@@ -262,15 +272,15 @@ class ShardedLoader(Generic[Shard]):
         `weight` is the number of batches that its gradients are the sum of. With 0 they do not
         count. `further` is the number of batches from the second shard of the path.
         """
-        self._held = 0
+        self._unreduced_batches = 0
         if self._path is None:
             # A second optimizer is stepping. The first optimizer's step has committed the batch.
             return Contribution(weight=min(sum(self._drawn), 1))
         self._reduced = [*self._drawn]
         draws = sum(self._drawn)
-        ended = self._ended
-        is_reading = ended < len(self._path) and (draws > 0 or self._share > 0)
-        if is_reading and self._opened(self._path[ended]).has_ended:
+        ended = self._ended_shards
+        is_reading = ended < len(self._path) and (draws > 0 or self._local_batches > 0)
+        if is_reading and self._get_or_open(self._path[ended]).has_ended:
             ended += 1
         return Contribution(
             slot=self._slot,
@@ -290,27 +300,28 @@ class ShardedLoader(Generic[Shard]):
         This is an all-gather, done as a sum. Each member fills its own row of a table of zeros with
         the state's length and its bytes, so the sum of all tables has every row.
         """
-        self._exchange = None
+        self._state_table = None
         if self._engine.current_step() % self.STATE_EVERY:
             return
-        own = self._own_state()
-        sizes = torch.tensor([len(own), self._slots], device="cpu")
+        packed_state = self._state_to_share()
+        sizes = torch.tensor([len(packed_state), self._slots], device="cpu")
         self._reduce(sizes, ReduceOp.MAX)
         width, slots = sizes.tolist()
         if width:
-            self._exchange = torch.zeros(
+            self._state_table = torch.zeros(
                 slots, _LENGTH_BYTES + width, dtype=torch.uint8, device="cpu"
             )
-            row = len(own).to_bytes(_LENGTH_BYTES, "little") + own
-            self._exchange[self._slot, : len(row)] = torch.frombuffer(
+            row = len(packed_state).to_bytes(_LENGTH_BYTES, "little") + packed_state
+            self._state_table[self._slot, : len(row)] = torch.frombuffer(
                 bytearray(row), dtype=torch.uint8
             )
-            self._reduce(self._exchange, ReduceOp.SUM)
+            self._reduce(self._state_table, ReduceOp.SUM)
 
-    def _own_state(self) -> bytes:
+    def _state_to_share(self) -> bytes:
         """Return the newest loader state that is not ahead of what this step commits, or b""."""
-        for shard, drawn in reversed([*zip(self._path or [], self._reduced, strict=False)]):
-            opened = self._open.get(shard)
+        reduced_by_shard = list(zip(self._path or [], self._reduced, strict=False))
+        for shard, drawn in reversed(reduced_by_shard):
+            opened = self._open_shards.get(shard)
             if opened is None or opened.state is None:
                 continue
             if opened.state.batches <= opened.committed + drawn:
@@ -322,43 +333,52 @@ class ShardedLoader(Generic[Shard]):
         self._engine.complete_reductions()
 
     def step_decided(self, decision: StepResult) -> None:
-        drawing = {str(member): c for member, c in decision.contributions.items() if c.slots}
+        drawing = {
+            str(member): contribution
+            for member, contribution in decision.contributions.items()
+            if contribution.slots
+        }
         # Update the queue for all members that have drawn, even if this group is not among them.
         if drawing:
-            self._forget_the_dead()
+            self._drop_readers_after_resume()
             self._queue.commit(drawing)
-            self._take_states()
+            self._store_shared_states()
             for shard, drawn in zip(self._path or [], self._reduced, strict=False):
                 if drawn:
-                    self._open[shard].commit(drawn)
-        held = self._held if decision.committed else 0
-        latest = self._latest
-        self._give_back()
-        if held:
+                    self._open_shards[shard].commit(drawn)
+        prefetched = self._unreduced_batches if decision.committed else 0
+        latest = self._latest_batch
+        self._rewind()
+        if prefetched:
             # The script has prefetched batches. They count for the next step, if drawing again
             # gives the same batches.
-            self._begin()
-            for _ in range(held):
+            self._plan_step()
+            for _ in range(prefetched):
                 self._draw()
-            if self._latest[0] is not latest[0]:
-                self._give_back()
+            if self._latest_batch[0] is not latest[0]:
+                self._rewind()
 
-    def _give_back(self) -> None:
+    def _rewind(self) -> None:
         """Forget what was drawn and is not committed, so that it is drawn again."""
-        for shard in self._open.values():
-            shard.give_back()
+        for shard in self._open_shards.values():
+            shard.rewind()
         self._path = None
         self._reduced = [0, 0]
-        self._held = 0
+        self._unreduced_batches = 0
 
-    def _take_states(self) -> None:
+    def _store_state(self, row: bytes) -> None:
+        size = int.from_bytes(row[:_LENGTH_BYTES], "little")
+        if size:
+            shard, batches, state = unpack(row[_LENGTH_BYTES : _LENGTH_BYTES + size])
+            self._loader_states[shard] = LoaderState(batches, state)
+
+    def _store_shared_states(self) -> None:
         """Keep the states that this step has shared, and drop those of shards that have ended."""
-        for row in [] if self._exchange is None else self._exchange:
-            content = bytes_of(row)
-            size = int.from_bytes(content[:_LENGTH_BYTES], "little")
-            if size:
-                shard, batches, state = unpack(content[_LENGTH_BYTES : _LENGTH_BYTES + size])
-                self._states[shard] = LoaderState(batches, state)
-        self._states = {
-            shard: state for shard, state in self._states.items() if shard in self._queue.begun
+        if self._state_table is not None:
+            for row in self._state_table:
+                self._store_state(bytes_of(row))
+        self._loader_states = {
+            shard: state
+            for shard, state in self._loader_states.items()
+            if shard in self._queue.begun
         }

@@ -17,4 +17,4 @@ def faulty():
 def no_last_line():
     """A last checkpoint that a test lets fail is not reported again when pytest exits."""
     yield
-    atexit.unregister(checkpointer._say_last)
+    atexit.unregister(checkpointer._print_failure)

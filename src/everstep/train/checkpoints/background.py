@@ -10,7 +10,7 @@ from everstep.train.checkpoints.storage import GivenUp
 from everstep.train.checkpoints.time_limit import Progress, TimedWork
 from everstep.train.checkpoints.tree import StateCopy
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 
 log = logging.getLogger("everstep")
 
@@ -25,31 +25,31 @@ class BackgroundSave:
         step: int,
         copy: StateCopy,
         *,
-        limit_s: float,
+        timeout_s: float,
         previous: "BackgroundSave | None",
         is_last: bool,
         on_complete: Callable[[float], None],
         on_failure: Callable[[float, str], None],
     ) -> None:
         """Both callbacks get the time at which the save began, and `on_failure` also the reason."""
-        self.was_given_up = False
+        self.has_timed_out = False
         # The reason why the checkpoint was not written, or "".
         self.failure = ""
         self._step = step
         self._rank = writer.rank
         self._copy = copy
-        self._limit_s = limit_s
+        self._timeout_s = timeout_s
         self._previous = previous
         self._is_last = is_last
         self._on_complete = on_complete
         self._on_failure = on_failure
         self._started_at = time.monotonic()
         self._is_complete = False
-        self._has_said_late = False
+        self._has_warned_late = False
         self._progress = Progress()
         self._saving = Saving(writer, job, step, copy, self._progress)
         self._work = TimedWork(
-            self._run, self._progress, limit_s, on_late=self._on_late, on_stuck=self._on_stuck
+            self._run, self._progress, timeout_s, on_late=self._on_late, on_timeout=self._on_timeout
         )
 
     def start(self) -> None:
@@ -66,14 +66,14 @@ class BackgroundSave:
         self._work.cancel()
         self._copy.release()
 
-    def say_late(self, why: str) -> None:
-        if self._rank == 0 and not self._has_said_late:
-            self._has_said_late = True
+    def warn_late(self, why: str) -> None:
+        if self._rank == 0 and not self._has_warned_late:
+            self._has_warned_late = True
             took_s = time.monotonic() - self._started_at
-            log.warning("%s is late, after %.0f s: %s", self._what, took_s, why)
+            log.warning("%s is late, after %.0f s: %s", self._description, took_s, why)
 
     @property
-    def _what(self) -> str:
+    def _description(self) -> str:
         if self._is_complete:
             return f"the deletion of old checkpoints after step {self._step}"
         of_rank = f"rank {self._rank}'s part of " if self._rank else ""
@@ -90,23 +90,25 @@ class BackgroundSave:
                 self._saving.follow()
                 self._wait_for_previous()
         except GivenUp:
-            # The save was cancelled, or it has timed out and `_on_stuck` reports that.
+            # The save was cancelled, or it has timed out and `_on_timeout` reports that.
             pass
         except Exception as error:
             # No exception may escape this thread. The failure is logged, and training goes on.
-            is_ours = isinstance(error, EverstepError)
-            self._say_failed(str(error) if is_ours else f"{type(error).__name__}: {error}")
+            is_expected_error = isinstance(error, EverstepError)
+            self._report_failure(
+                str(error) if is_expected_error else f"{type(error).__name__}: {error}"
+            )
         finally:
             self._copy.release()
 
     def _lead(self) -> None:
         self._saving.lead(self._wait_for_previous)
-        # Free the copied tensors now, before `tidy_up` deletes old checkpoints.
+        # Free the copied tensors now, before `clean_up` deletes old checkpoints.
         self._copy.release()
         self._is_complete = True
         self._on_complete(self._started_at)
         log.info("saved %s in %.1f s", self._saving.url, time.monotonic() - self._started_at)
-        self._saving.tidy_up()
+        self._saving.clean_up()
 
     def _wait_for_previous(self) -> None:
         """Wait for the previous save, which may still run when the job's last save begins.
@@ -114,30 +116,32 @@ class BackgroundSave:
         The wait counts as progress, since the previous save has its own timeout.
         """
         previous, self._previous = self._previous, None
-        while previous is not None and not previous.wait(min(_LOOK_S, self._limit_s / 10)):
-            self._progress.note()
+        while previous is not None and not previous.wait(min(_POLL_S, self._timeout_s / 10)):
+            self._progress.record()
 
     def _on_late(self) -> None:
-        self.say_late(
-            f"it has waited {self._progress.still_s:.0f} s for {self._progress.waits_for}, and is "
-            f"given up at {self._limit_s:.0f} s"
+        self.warn_late(
+            f"it has waited {self._progress.stalled_s:.0f} s for {self._progress.waiting_for}, and "
+            f"is given up at {self._timeout_s:.0f} s"
         )
 
-    def _on_stuck(self) -> None:
-        self.was_given_up = True
+    def _on_timeout(self) -> None:
+        self.has_timed_out = True
         self._copy.release()
-        self._say_failed(
-            f"it was given up after {self._limit_s:.0f} s of waiting for "
-            f"{self._progress.waits_for}; Checkpointer(timeout_s=...) sets this limit"
+        self._report_failure(
+            f"it was given up after {self._timeout_s:.0f} s of waiting for "
+            f"{self._progress.waiting_for}; Checkpointer(timeout_s=...) sets this limit"
         )
 
-    def _say_failed(self, why: str) -> None:
+    def _report_failure(self, why: str) -> None:
         if self._is_complete:
             log.warning("old checkpoints cannot be deleted now (%s)", why)
             return
         self.failure = why
         self._on_failure(self._started_at, why)
         if self._is_last:
-            log.error("%s was not written (%s), and the job ends without it", self._what, why)
+            log.error(
+                "%s was not written (%s), and the job ends without it", self._description, why
+            )
         else:
-            log.error("%s was not written (%s); training goes on", self._what, why)
+            log.error("%s was not written (%s); training goes on", self._description, why)

@@ -48,25 +48,28 @@ def leaves(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, object]
     if isinstance(value, Mapping):
         for key, item in value.items():
             yield from leaves(item, (*path, str(key)))
-    elif isinstance(value, list | tuple) and _is_taken_apart(value):
+    elif isinstance(value, list | tuple) and _is_flattened(value):
         for index, item in enumerate(value):
             yield from leaves(item, (*path, index))
     else:
         yield path, value
 
 
-def _is_taken_apart(items: Sequence[object]) -> bool:
+def _is_flattened(items: Sequence[object]) -> bool:
     """Return whether `leaves` descends into this list or tuple.
 
     It does if there is a tensor at any depth. It also descends into a list that holds a mapping, or
-    an item that is itself taken apart. The leaves of such an item have a non-empty path.
+    an item that is itself flattened.
     """
-    has_mapping = isinstance(items, list) and any(isinstance(it, Mapping) for it in items)
-    found = (leaf for item in items for leaf in leaves(item))
-    return has_mapping or any(
-        isinstance(value, torch.Tensor) or (bool(path) and isinstance(items, list))
-        for path, value in found
-    )
+    is_list = isinstance(items, list)
+    if is_list and any(isinstance(item, Mapping) for item in items):
+        return True
+    for item in items:
+        for path, value in leaves(item):
+            is_item_flattened = bool(path)
+            if isinstance(value, torch.Tensor) or (is_list and is_item_flattened):
+                return True
+    return False
 
 
 def shard_of(tensor: torch.Tensor) -> Shard:
@@ -199,10 +202,10 @@ def _add_entry(values: dict[str, Any], entry: Entry) -> None:
 
 
 def _check_covered(name: str, tensor: TensorStorageMetadata) -> None:
-    held = sum(math.prod(box.sizes) for box in tensor.chunks)
-    if held != math.prod(tensor.size):
+    covered = sum(math.prod(box.sizes) for box in tensor.chunks)
+    if covered != math.prod(tensor.size):
         raise ConfigError(
-            f"the ranks of this group hold {held} of the {math.prod(tensor.size)} elements of "
+            f"the ranks of this group hold {covered} of the {math.prod(tensor.size)} elements of "
             f"{name}: shard a model over the ranks of one replica group"
         )
 
@@ -231,19 +234,19 @@ def parse_part(data: bytes) -> Any:
     return torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
 
 
-class Filling:
-    """Fills tensors from a checkpoint. `needs` lists the parts to read; pass each to `fill`."""
+class TensorLoader:
+    """Fills tensors from a checkpoint. Read each of `needed_parts`, and pass it to `fill`."""
 
     def __init__(self, tensors: dict[str, Any], metadata: Metadata) -> None:
         self._planner = DefaultLoadPlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
         self._planner.set_up_planner(tensors, metadata, is_coordinator=False)
-        self.needs: dict[MetadataIndex, list[ReadItem]] = {}
+        self.needed_parts: dict[MetadataIndex, list[ReadItem]] = {}
         for item in self._planner.create_local_plan().items:
-            self.needs.setdefault(item.storage_index, []).append(item)
+            self.needed_parts.setdefault(item.storage_index, []).append(item)
 
     def fill(self, index: MetadataIndex, data: bytes) -> None:
         saved = parse_part(data)
-        for item in self.needs[index]:
+        for item in self.needed_parts[index]:
             box = saved
             for dimension, offset in enumerate(item.storage_offsets):
                 box = box.narrow(dimension, offset, item.lengths[dimension])

@@ -33,7 +33,7 @@ EARLIER_RELEASE = "earlier-release"
 _STEP = re.compile(r"step-(0|[1-9][0-9]*)")
 _PROOF = re.compile(r"everstep-[0-9a-f]+\.json")
 _INTENT = re.compile(r"everstep-[0-9a-f]+\.begun\.json")
-_OF_A_CHECKPOINT = re.compile(
+_CHECKPOINT_FILE = re.compile(
     r"(__\d+_\d+(\.[0-9a-f]+)?\.distcp"
     r"|\.metadata"
     r"|everstep-[0-9a-f]+(\.json|\.begun\.json|\.rank\d+\.json|\.replaced-metadata)"
@@ -139,9 +139,9 @@ def digest_of(data: bytes | memoryview) -> str:
 # ---- names
 
 
-def step_folder(home: str, step: int) -> str:
-    """Name the folder of a step. `home` is the subfolder that a job saves into, or ""."""
-    return f"{home}/step-{step}" if home else f"step-{step}"
+def step_folder(subfolder: str, step: int) -> str:
+    """Name the folder of a step, within `subfolder` unless that is ""."""
+    return f"{subfolder}/step-{step}" if subfolder else f"step-{step}"
 
 
 def steps_among(names: Iterable[str]) -> list[int]:
@@ -179,6 +179,6 @@ def intents_among(names: Iterable[str]) -> list[str]:
     return sorted(filter(_INTENT.fullmatch, names))
 
 
-def is_of_a_checkpoint(name: str) -> bool:
+def is_checkpoint_file(name: str) -> bool:
     """Return whether a Checkpointer writes files of this name. Users may have added others."""
-    return _OF_A_CHECKPOINT.fullmatch(name) is not None
+    return _CHECKPOINT_FILE.fullmatch(name) is not None

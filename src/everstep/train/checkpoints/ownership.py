@@ -56,7 +56,7 @@ class Ownership:
 
     def __init__(self, storage: Storage, history: str, *, is_first_rank: bool) -> None:
         self.history = history
-        self.subfolder = f"job-{history}"
+        self.fallback_subfolder = f"job-{history}"
         self._storage = storage
         self._is_first_rank = is_first_rank
         self._has_owned = False
@@ -64,59 +64,60 @@ class Ownership:
         # The subfolders that need no warning: they existed at the start, or were already logged.
         self._known_subfolders: set[str] = set()
 
-    def take_over(self, *, is_resumed: bool = False) -> None:
+    def claim(self, *, is_resumed: bool = False) -> None:
         """Claim the folder. Warn of earlier claims, unless the job `is_resumed` from the folder."""
         names = self._storage.list()
         claims = _claims_among(names)
         self._known_subfolders.update(subfolders_among(names))
-        if any(claim.history == self.history for claim in claims):
+        if any(other.history == self.history for other in claims):
             return
-        own = _Claim(claims[-1].number + 1 if claims else 1, self.history, int(time.time()))
-        self._storage.write(own.name, lambda _: None)
+        number = claims[-1].number + 1 if claims else 1
+        new_claim = _Claim(number, self.history, int(time.time()))
+        self._storage.write(new_claim.name, lambda _: None)
         self._has_owned = True
         if claims and not is_resumed:
             log.warning(
                 "another job, or an earlier start of this one, has written to %s (since %s). "
                 "This one takes the folder over; if that one still runs, it moves to a subfolder",
                 self._storage.url,
-                date(claims[-1].made_at),
+                format_time(claims[-1].made_at),
             )
         for old in claims[:-CLAIMS_KEPT]:
             self._storage.delete(old.name)
 
-    def home(self) -> str:
+    def current_subfolder(self) -> str:
         """Return where this history may write and delete: "" for the folder, or its subfolder."""
         if self._is_displaced:
-            return self.subfolder
+            return self.fallback_subfolder
         names = self._storage.list()
         claims = _claims_among(names)
         owner = claims[-1] if claims else None
-        has_claimed = self._has_owned or any(claim.history == self.history for claim in claims)
+        has_claimed = self._has_owned or any(other.history == self.history for other in claims)
         is_taken = has_claimed and owner is not None and owner.history != self.history
-        if is_taken or self.subfolder in names:
+        if is_taken or self.fallback_subfolder in names:
             self._is_displaced = True
-            self._say_displaced(owner)
-            return self.subfolder
+            self._warn_displaced(owner)
+            return self.fallback_subfolder
         if self._is_first_rank and (owner is None or not has_claimed):
             # The claim failed at the start, somebody has emptied the folder, or the group that
             # began the history uses a different folder.
-            self.take_over()
+            self.claim()
         self._has_owned |= has_claimed
-        self._say_subfolders(subfolders_among(names))
+        self._warn_of_new_subfolders(subfolders_among(names))
         return ""
 
-    def _say_displaced(self, owner: _Claim | None) -> None:
+    def _warn_displaced(self, owner: _Claim | None) -> None:
         if self._is_first_rank:
-            url = self._storage.url_of(self.subfolder)
+            url = self._storage.url_of(self.fallback_subfolder)
             log.warning(
                 "another job has taken %s over%s. This job saves into %s from now on: to go on "
                 "with it later, give its Checkpointer that folder",
                 self._storage.url,
-                f" (at {date(owner.made_at)})" if owner is not None else "",
+                f" (at {format_time(owner.made_at)})" if owner is not None else "",
                 url,
             )
 
-    def _say_subfolders(self, subfolders: list[str]) -> None:
+    def _warn_of_new_subfolders(self, subfolders: list[str]) -> None:
         for subfolder in subfolders:
             if self._is_first_rank and subfolder not in self._known_subfolders:
                 self._known_subfolders.add(subfolder)
@@ -127,6 +128,6 @@ class Ownership:
                 )
 
 
-def date(seconds: float) -> str:
+def format_time(seconds: float) -> str:
     # The time is clamped, since `gmtime` raises an error for values that are far out of range.
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(max(seconds, 0), 1e11)))

@@ -4,9 +4,8 @@ A complete checkpoint is deleted only if this job wrote it, in this start or an 
 checkpoint stays if it is damaged, of a newer version, or of unknown origin. So does any file that a
 user has added. Any error of the storage ends the pruning at once.
 
-`home` is the subfolder that the job saves into, or "" for the folder itself (ownership.py). `job`
-is the job's name. Two JSON files in a checkpoint hold that name (files.py): the *Intent* announces
-a save and exists only while it lasts, and the *Proof* has the checksums of the saved files.
+`subfolder` is where the job saves, or "" for the folder itself (ownership.py). `job` is the job's
+name, which it writes into each of its checkpoints (files.py).
 """
 
 import enum
@@ -28,7 +27,7 @@ class _Kind(enum.Enum):
     OWN_UNFINISHED = enum.auto()
     # The checkpoint was never completed. Another job began it, or no file in it names a job.
     UNFINISHED = enum.auto()
-    UNTOUCHABLE = enum.auto()
+    PROTECTED = enum.auto()
 
 
 class Pruner:
@@ -39,38 +38,37 @@ class Pruner:
         self._ownership = ownership
         self._keep = keep
         # A cache of the folders of this job's complete checkpoints, for speed with a large `keep`.
-        self._own: set[str] = set()
-        # The steps beyond this job's newest that `say_strangers` has already checked.
-        self._later: set[int] = set()
+        self._own_folders: set[str] = set()
+        self._checked_later_steps: set[int] = set()
 
-    def prune(self, home: str, newest: int, job: str, on_progress: Callable[[], None]) -> None:
+    def prune(self, subfolder: str, newest: int, job: str, on_progress: Callable[[], None]) -> None:
         """Delete all but the last `keep` checkpoints up to step `newest`, which was just saved."""
         kept = 0
-        for step in self._steps(home, up_to=newest):
+        for step in self._steps(subfolder, up_to=newest):
             on_progress()
-            if kept < self._keep and files.step_folder(home, step) in self._own:
+            if kept < self._keep and files.step_folder(subfolder, step) in self._own_folders:
                 kept += 1
                 continue
-            checkpoint = Checkpoint.at(self._storage, home, step)
+            checkpoint = Checkpoint.at(self._storage, subfolder, step)
             kind = _kind_of(checkpoint, job)
             if kind is _Kind.OWN and kept < self._keep:
                 kept += 1
-                self._own.add(checkpoint.folder)
+                self._own_folders.add(checkpoint.folder)
                 continue
             is_needless = kind is _Kind.OWN_UNFINISHED or kept == self._keep
-            may_go = is_needless and kind is not _Kind.UNTOUCHABLE
-            if may_go and not self._delete(home, checkpoint, on_progress):
+            may_delete = is_needless and kind is not _Kind.PROTECTED
+            if may_delete and not self._delete(subfolder, checkpoint, on_progress):
                 return
 
-    def say_strangers(self, home: str, newest: int) -> None:
+    def warn_of_other_jobs(self, subfolder: str, newest: int) -> None:
         """Warn of a later checkpoint that another job has written without claiming the folder."""
-        for step in files.steps_among(self._storage.list(home)):
-            if step <= newest or step in self._later:
+        for step in files.steps_among(self._storage.list(subfolder)):
+            if step <= newest or step in self._checked_later_steps:
                 continue
-            checkpoint = Checkpoint.at(self._storage, home, step)
+            checkpoint = Checkpoint.at(self._storage, subfolder, step)
             if not checkpoint.is_complete or checkpoint.is_noted_as_damaged:
                 continue
-            self._later.add(step)
+            self._checked_later_steps.add(step)
             proof = _proof_of(checkpoint)
             if proof is not None and proof.history == self._ownership.history:
                 continue
@@ -81,37 +79,45 @@ class Pruner:
                 newest,
             )
 
-    def make_room(self, home: str, step: int, job: str, on_progress: Callable[[], None]) -> bool:
+    def make_room(
+        self, subfolder: str, step: int, job: str, on_progress: Callable[[], None]
+    ) -> bool:
         """Delete one of this job's checkpoints before `step`. Return whether one was deleted."""
         checkpoints = [
-            Checkpoint.at(self._storage, home, older) for older in self._steps(home, up_to=step - 1)
+            Checkpoint.at(self._storage, subfolder, older)
+            for older in self._steps(subfolder, up_to=step - 1)
         ]
         kinds = [(checkpoint, _kind_of(checkpoint, job)) for checkpoint in checkpoints]
         unfinished = [
             checkpoint
             for checkpoint, kind in kinds
-            if kind is _Kind.OWN_UNFINISHED and any(map(files.is_of_a_checkpoint, checkpoint.sizes))
+            if kind is _Kind.OWN_UNFINISHED and any(map(files.is_checkpoint_file, checkpoint.sizes))
         ]
-        own = [checkpoint for checkpoint, kind in kinds if kind is _Kind.OWN]
-        # Both lists have the newest checkpoint first, so [-1] is the oldest.
+        complete = [checkpoint for checkpoint, kind in kinds if kind is _Kind.OWN]
+        # Both lists have the newest checkpoint first.
         if unfinished:
-            return self._delete(home, unfinished[-1], on_progress)
+            return self._delete(subfolder, unfinished[-1], on_progress)
+        if not complete:
+            return False
+        *newer, oldest = complete
         # Delete the oldest checkpoint only after a newer one was read and found undamaged.
-        if not any(_is_whole(checkpoint, on_progress) for checkpoint in own[:-1]):
+        if not any(_verify(checkpoint, on_progress) for checkpoint in newer):
             return False
-        log.warning("the storage is full: %s is deleted to make room", own[-1].url)
-        return self._delete(home, own[-1], on_progress)
+        log.warning("the storage is full: %s is deleted to make room", oldest.url)
+        return self._delete(subfolder, oldest, on_progress)
 
-    def _steps(self, home: str, up_to: int) -> list[int]:
+    def _steps(self, subfolder: str, up_to: int) -> list[int]:
         """Return the steps up to `up_to` that have a checkpoint folder, the newest first."""
-        return [step for step in files.steps_among(self._storage.list(home)) if step <= up_to]
+        return [step for step in files.steps_among(self._storage.list(subfolder)) if step <= up_to]
 
-    def _delete(self, home: str, checkpoint: Checkpoint, on_progress: Callable[[], None]) -> bool:
+    def _delete(
+        self, subfolder: str, checkpoint: Checkpoint, on_progress: Callable[[], None]
+    ) -> bool:
         """Delete a checkpoint. If another job has taken the folder over, only return False."""
-        if self._ownership.home() != home:
+        if self._ownership.current_subfolder() != subfolder:
             return False
-        self._own.discard(checkpoint.folder)
-        names = [name for name in checkpoint.sizes if files.is_of_a_checkpoint(name)]
+        self._own_folders.discard(checkpoint.folder)
+        names = [name for name in checkpoint.sizes if files.is_checkpoint_file(name)]
         intents = files.intents_among(names)
         # Delete `.metadata` first and the JSON files last. If the process is killed midway, the
         # remaining files must not look like a complete checkpoint, and must still name their job.
@@ -127,21 +133,21 @@ class Pruner:
 
 def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
     if checkpoint.is_noted_as_damaged:
-        return _Kind.UNTOUCHABLE
+        return _Kind.PROTECTED
     try:
         jobs = checkpoint.jobs()
     except StorageFailed:
         raise
     except (Damaged, ConfigError):
-        return _Kind.UNTOUCHABLE
+        return _Kind.PROTECTED
     if jobs == {job}:
         return _Kind.OWN if checkpoint.is_complete else _Kind.OWN_UNFINISHED
     if checkpoint.is_complete and job in jobs:
         # This job has completed what another one had begun, or the other way round.
         proof = _proof_of(checkpoint)
-        return _Kind.OWN if proof is not None and proof.job == job else _Kind.UNTOUCHABLE
+        return _Kind.OWN if proof is not None and proof.job == job else _Kind.PROTECTED
     # Unlike `is_complete`, `was_completed` also holds for a checkpoint that has lost `.metadata`.
-    return _Kind.UNTOUCHABLE if checkpoint.was_completed else _Kind.UNFINISHED
+    return _Kind.PROTECTED if checkpoint.was_completed else _Kind.UNFINISHED
 
 
 def _proof_of(checkpoint: Checkpoint) -> Proof | None:
@@ -154,7 +160,8 @@ def _proof_of(checkpoint: Checkpoint) -> Proof | None:
         return None
 
 
-def _is_whole(checkpoint: Checkpoint, on_progress: Callable[[], None]) -> bool:
+def _verify(checkpoint: Checkpoint, on_progress: Callable[[], None]) -> bool:
+    """Read the checkpoint, and return whether it is undamaged. A damaged one is marked so."""
     try:
         checkpoint.check(on_progress)
     except Damaged as damage:

@@ -1,8 +1,7 @@
 """Reads and verifies one checkpoint, and finds out whether it is complete and which job wrote it.
 
-A *Proof* is the file with a checkpoint's *digests* (checksums). An *Intent* is a file that exists
-only while the checkpoint is being written. A *part* is the bytes of one value in a data file.
-files.py defines all three. A *manifest* is the part that describes the structure of a rank's state.
+files.py describes the files. The Proof has the digests (checksums) that everything is verified
+against. A checkpoint of an earlier release has no Proof.
 
 Three kinds of errors are kept strictly apart:
 
@@ -14,7 +13,7 @@ Three kinds of errors are kept strictly apart:
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata, Metadata, MetadataIndex
 
@@ -32,6 +31,12 @@ _READ_TRIES = 3
 _Result = TypeVar("_Result")
 
 
+class _Index(NamedTuple):
+    # The parsed `.metadata`. Its `storage_data` says where each part is.
+    metadata: Metadata
+    proof: Proof | None
+
+
 class Checkpoint:
     """One `step-N` folder. `sizes` has its files' names and sizes, from when it was listed."""
 
@@ -42,8 +47,8 @@ class Checkpoint:
         self.url = storage.url_of(folder)
 
     @classmethod
-    def at(cls, storage: Storage, home: str, step: int) -> "Checkpoint":
-        folder = files.step_folder(home, step)
+    def at(cls, storage: Storage, subfolder: str, step: int) -> "Checkpoint":
+        folder = files.step_folder(subfolder, step)
         return cls(storage, folder, storage.list(folder))
 
     @property
@@ -68,7 +73,10 @@ class Checkpoint:
 
     def forget_damage(self) -> None:
         """Delete DAMAGE_NOTE after a successful read, since somebody has repaired the files."""
-        if self.is_noted_as_damaged and len(files.proofs_among(self.sizes)) <= 1:
+        # Each writer leaves a Proof. If a later writer has saved this step again, the read has
+        # covered only its files. The note must then stay, to protect the damaged ones.
+        was_saved_again = len(files.proofs_among(self.sizes)) > 1
+        if self.is_noted_as_damaged and not was_saved_again:
             with contextlib.suppress(StorageFailed):
                 self._storage.delete(f"{self.folder}/{files.DAMAGE_NOTE}")
 
@@ -89,60 +97,63 @@ class Checkpoint:
     @property
     def proof(self) -> Proof | None:
         """The Proof that matches `.metadata`, or None for a checkpoint of an earlier release."""
-        return self._index[1]
+        return self._index.proof
 
-    def load(self, rank: int, own: Mapping[str, object]) -> dict[str, object]:
-        """Read this rank's state. Raises ConfigError unless it fits `own`, the script's state."""
+    def load(self, rank: int, script_state: Mapping[str, object]) -> dict[str, object]:
+        """Read this rank's state. Raises ConfigError unless it fits `script_state`."""
         manifest = _retrying(lambda: self._manifest(rank))
-        tree.check_same_script(manifest, own, self.url)
-        state, tensors = tree.empty_state(manifest, own)
-        metadata = self._index[0]
+        tree.check_same_script(manifest, script_state, self.url)
+        state, tensors = tree.empty_state(manifest, script_state)
+        metadata = self._index.metadata
         with self._parsing(METADATA):
-            filling = dcp_format.Filling(tensors, metadata)
-        wanted = set(filling.needs)
+            loader = dcp_format.TensorLoader(tensors, metadata)
+        wanted = set(loader.needed_parts)
         if rank == 0 and self.proof is not None:
             # Verify the non-tensor values too. Only other tools use them, and they verify nothing.
-            values = metadata.state_dict_metadata.items()
-            wanted |= {MetadataIndex(n) for n, it in values if isinstance(it, BytesStorageMetadata)}
+            wanted |= {
+                MetadataIndex(name)
+                for name, value in metadata.state_dict_metadata.items()
+                if isinstance(value, BytesStorageMetadata)
+            }
         for index, data in self._parts(wanted):
-            if index in filling.needs:
+            if index in loader.needed_parts:
                 with self._parsing(index.fqn):
-                    filling.fill(index, data)
+                    loader.fill(index, data)
         return state
 
     def check(self, on_progress: Callable[[], None]) -> None:
         """Read the whole checkpoint, and raise Damaged if any part is missing or corrupt."""
-        for _ in self._parts(self._index[0].storage_data):
+        for _ in self._parts(self._index.metadata.storage_data):
             on_progress()
 
     # ---- the index
 
     @functools.cached_property
-    def _index(self) -> tuple[Metadata, Proof | None]:
-        """The parsed `.metadata`, whose `storage_data` says where each part is, and its Proof."""
+    def _index(self) -> _Index:
         return _retrying(self._read_index)
 
-    def _read_index(self) -> tuple[Metadata, Proof | None]:
+    def _read_index(self) -> _Index:
         proofs = self._proofs()
         data = self._read(METADATA)
         digest = files.digest_of(data)
         proof = next((proof for proof in proofs if proof.metadata == digest), None)
         if proof is not None:
-            with self._parsing(METADATA, is_proven=True):
-                return dcp_format.parse_metadata(data), proof
+            with self._parsing(METADATA, is_verified=True):
+                return _Index(dcp_format.parse_metadata(data), proof)
         # A Proof that does not match means damage, unless an earlier release has overwritten the
         # checkpoint and left the old Proof behind.
         if proofs and not dcp_format.is_of_earlier_release(data):
             raise Damaged(f"{METADATA} does not have the digest that it was saved with")
-        with self._parsing(METADATA, is_proven=False):
-            return dcp_format.parse_metadata(data), None
+        with self._parsing(METADATA, is_verified=False):
+            return _Index(dcp_format.parse_metadata(data), proof=None)
 
     def _proofs(self) -> list[Proof]:
         names = files.proofs_among(self.sizes)
         return [files.decode(self._read(name), Proof, f"{self.url}/{name}") for name in names]
 
     def _manifest(self, rank: int) -> Manifest:
-        places = self._index[0].storage_data
+        """Read the description of this rank's state: its structure, without the tensors' bytes."""
+        places = self._index.metadata.storage_data
         index = MetadataIndex(tree.tree_name(rank))
         if index not in places:
             # The checkpoint has no manifest for this rank, so use that of rank 0.
@@ -160,12 +171,14 @@ class Checkpoint:
 
     def _parts(self, wanted: Collection[MetadataIndex]) -> Iterator[tuple[MetadataIndex, bytes]]:
         """Yield the bytes of these parts, checked, in the order in which they are stored."""
-        places = self._index[0].storage_data
+        places = self._index.metadata.storage_data
         with self._parsing(METADATA):
             in_order = sorted(wanted, key=lambda it: (places[it].relative_path, places[it].offset))
         request: list[MetadataIndex] = []
         for index in in_order:
-            if request and not _may_join(places[request[0]], places[request[-1]], places[index]):
+            if request and not _can_extend_read(
+                places[request[0]], places[request[-1]], places[index]
+            ):
                 yield from _retrying(functools.partial(self._fetch, request))
                 request = []
             request.append(index)
@@ -173,7 +186,7 @@ class Checkpoint:
             yield from _retrying(functools.partial(self._fetch, request))
 
     def _fetch(self, request: list[MetadataIndex]) -> list[tuple[MetadataIndex, bytes]]:
-        places = [self._index[0].storage_data[index] for index in request]
+        places = [self._index.metadata.storage_data[index] for index in request]
         name, start = places[0].relative_path, places[0].offset
         end = places[-1].offset + places[-1].length
         # The listing may be out of date, so renew it before calling the file too short.
@@ -187,8 +200,8 @@ class Checkpoint:
         parts = []
         for index, place in zip(request, places, strict=True):
             part = data[place.offset - start : place.offset - start + place.length]
-            is_proven = self.proof is not None
-            if is_proven and files.digest_of(part) != self._digests.get((name, place.offset)):
+            is_verified = self.proof is not None
+            if is_verified and files.digest_of(part) != self._digests.get((name, place.offset)):
                 raise Damaged(f"{index.fqn} in {name} does not have the digest it was saved with")
             parts.append((index, part))
         return parts
@@ -206,13 +219,13 @@ class Checkpoint:
         return data
 
     @contextlib.contextmanager
-    def _parsing(self, what: str, is_proven: bool | None = None) -> Iterator[None]:
+    def _parsing(self, what: str, is_verified: bool | None = None) -> Iterator[None]:
         """Turn an error from parsing into Damaged, or into ConfigError if the digest was verified.
 
         With a correct digest the fault lies in this process: too little memory, or an older torch.
         """
-        if is_proven is None:
-            is_proven = self.proof is not None
+        if is_verified is None:
+            is_verified = self.proof is not None
         try:
             yield
         except (ConfigError, GivenUp, MemoryError):
@@ -220,7 +233,7 @@ class Checkpoint:
         except Exception as error:
             # A pickle can raise anything.
             detail = f"{type(error).__name__}: {str(error)[:300]}"
-            if is_proven:
+            if is_verified:
                 raise ConfigError(
                     f"{self.url} is whole, but this process cannot read its {what} ({detail}). Was "
                     "it saved with a newer version of torch?"
@@ -228,7 +241,7 @@ class Checkpoint:
             raise Damaged(f"{what} cannot be decoded ({detail})") from error
 
 
-def _may_join(first: Any, last: Any, place: Any) -> bool:
+def _can_extend_read(first: Any, last: Any, place: Any) -> bool:
     """Return whether the part at `place` can be appended to the read from `first` to `last`."""
     is_next = (place.relative_path, place.offset) == (last.relative_path, last.offset + last.length)
     return is_next and place.offset + place.length - first.offset <= _REQUEST_BYTES

@@ -11,8 +11,8 @@ from everstep.train.checkpoints.ownership import subfolders_among
 from everstep.train.checkpoints.reading import Checkpoint
 from everstep.train.checkpoints.storage import Storage
 
-# An all-gather within a group: each rank passes a name and a value, and gets all ranks' values.
-Exchange = Callable[[str, bytes], list[bytes]]
+# Each rank of a group passes a name and a value, and gets the values of all ranks.
+AllGather = Callable[[str, bytes], list[bytes]]
 
 log = logging.getLogger("everstep")
 
@@ -24,35 +24,40 @@ class Resumed:
     state: dict[str, object]
 
 
-def newest_step(storage: Storage, home: str = "") -> int | None:
-    """Return the step of the newest checkpoint that is complete, without reading it.
-
-    `home` is the subfolder to look in. "" stands for the storage's own folder.
-    """
-    steps = files.steps_among(storage.list(home))
-    return next((step for step in steps if Checkpoint.at(storage, home, step).is_complete), None)
+def newest_step(storage: Storage, subfolder: str = "") -> int | None:
+    """Return the step of the newest checkpoint that is complete, without reading it."""
+    steps = files.steps_among(storage.list(subfolder))
+    return next(
+        (step for step in steps if Checkpoint.at(storage, subfolder, step).is_complete), None
+    )
 
 
 def resume(
-    storage: Storage, rank: int, exchange: Exchange, own: Mapping[str, object], expected: int | None
+    storage: Storage,
+    rank: int,
+    all_gather: AllGather,
+    script_state: Mapping[str, object],
+    expected_step: int | None,
 ) -> Resumed | None:
     """Read this rank's state, or return None if there is no checkpoint. All ranks must call this.
 
-    `own` is the script's present state. A checkpoint that does not fit it raises ConfigError.
-
-    If `expected` is given, a checkpoint of that step or a later one must exist, or RecoveryFailed
-    is raised. Raises ConfigError if all checkpoints are damaged.
+    If `expected_step` is given, a checkpoint of that step or a later one must exist, or
+    RecoveryFailed is raised. Raises ConfigError if the checkpoint does not fit `script_state`, or
+    if all checkpoints are damaged.
     """
-    candidates = _candidates(storage, expected) if rank == 0 else iter(())
+    candidates = _candidates(storage, expected_step) if rank == 0 else iter(())
     damaged: list[str] = []
-    # Rank 0 proposes one step after another, and every rank takes rank 0's value, the `[0]`. An
-    # empty value means that no checkpoint is left.
-    while proposed := exchange(f"step {len(damaged)}", str(next(candidates, "")).encode())[0]:
-        step = int(proposed)
+    while True:
+        # Rank 0 proposes one step after another, and every rank adopts its proposal.
+        proposal = str(next(candidates, "")).encode()
+        leader_proposal = all_gather(f"step {len(damaged)}", proposal)[0]
+        if not leader_proposal:
+            break
+        step = int(leader_proposal)
         checkpoint = Checkpoint.at(storage, "", step)
-        state, damage = _load(checkpoint, rank, own)
+        state, damage = _load(checkpoint, rank, script_state)
         # All ranks adopt the first error that any rank reports, so they all decide alike.
-        damage = next(filter(None, exchange(f"damage {len(damaged)}", damage)), b"")
+        damage = next(filter(None, all_gather(f"damage {len(damaged)}", damage)), b"")
         if not damage:
             if rank == 0:
                 # An earlier job may have marked the checkpoint as damaged, before it was repaired.
@@ -72,16 +77,16 @@ def resume(
     return None
 
 
-def _candidates(storage: Storage, expected: int | None) -> Iterator[int]:
+def _candidates(storage: Storage, expected_step: int | None) -> Iterator[int]:
     """Yield the steps of the checkpoints that were completed, the newest first."""
     listed = files.steps_among(storage.list())
     # Unlike `is_complete`, this includes a checkpoint that has since lost its `.metadata` file.
     steps = (step for step in listed if Checkpoint.at(storage, "", step).was_completed)
     newest = next(steps, None)
-    if expected is not None and (newest is None or newest < expected):
+    if expected_step is not None and (newest is None or newest < expected_step):
         raise RecoveryFailed(
-            f"the job was to begin at step {expected}, but {storage.url} has no checkpoint of that "
-            "step. All replica groups must see the same folder. Start this one again"
+            f"the job was to begin at step {expected_step}, but {storage.url} has no checkpoint of "
+            "that step. All replica groups must see the same folder. Start this one again"
         )
     if newest is not None:
         yield newest
@@ -89,26 +94,26 @@ def _candidates(storage: Storage, expected: int | None) -> Iterator[int]:
 
 
 def _load(
-    checkpoint: Checkpoint, rank: int, own: Mapping[str, object]
+    checkpoint: Checkpoint, rank: int, script_state: Mapping[str, object]
 ) -> tuple[dict[str, object], bytes]:
     """Return (state, b""), or ({}, the error message) if the checkpoint is damaged."""
     try:
-        return checkpoint.load(rank, own), b""
+        return checkpoint.load(rank, script_state), b""
     except Damaged as damage:
         return {}, str(damage).encode(errors="replace")
 
 
-def say_what_is_further(storage: Storage, step: int) -> None:
+def warn_of_later_checkpoints(storage: Storage, step: int) -> None:
     """Warn of checkpoints after `step` in the subfolders of other jobs.
 
     A running job saves into a subfolder once a newer job has taken its folder over (ownership.py).
     """
     for subfolder in subfolders_among(storage.list()):
-        further = newest_step(storage, subfolder)
-        if further is not None and further > step:
+        newest = newest_step(storage, subfolder)
+        if newest is not None and newest > step:
             log.warning(
                 "%s has a checkpoint of step %d, of a job that this folder was taken from. To go "
                 "on with that job, give the Checkpointer that subfolder",
                 storage.url_of(subfolder),
-                further,
+                newest,
             )

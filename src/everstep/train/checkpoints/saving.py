@@ -28,8 +28,8 @@ from everstep.train.checkpoints.tree import StateCopy
 
 # A file is fsynced after this many bytes. A single long fsync at the end would look like a hang.
 _SYNC_BYTES = 256 << 20
-_POLL_FIRST_S = 0.005
-_POLL_LAST_S = 0.5
+_POLL_MIN_S = 0.005
+_POLL_MAX_S = 0.5
 
 _Found = TypeVar("_Found")
 
@@ -64,11 +64,10 @@ class Saving:
         self._job = job
         self._step = step
         self._copy = copy
-        # A save that makes no progress for too long is given up. Each `note()` reports progress,
-        # and raises GivenUp if the save has been given up already.
+        # A save that makes no progress for too long is given up. `record()` then raises GivenUp.
         self._progress = progress
         # The subfolder that this job saves into, or "" for the folder itself (ownership.py).
-        self._home = ""
+        self._subfolder = ""
         # The files that are deleted again if the checkpoint fails.
         self._written: list[str] = []
 
@@ -87,31 +86,30 @@ class Saving:
         # The Intent carries checksums of rank 0's unsharded tensors, so that the other ranks can
         # skip the tensors that are equal to rank 0's.
         digests = dict(self._digests()) if writer.ranks > 1 else {}
-        self._home = writer.ownership.home()
+        self._subfolder = writer.ownership.current_subfolder()
         try:
             self._written.append(files.intent_name(writer.name))
             self._put(files.intent_name(writer.name), Intent(files.VERSION, self._job, digests))
             wait_for_previous()
             receipts = [self._write_data(), *self._await_receipts()]
             metadata = dcp_format.metadata_of(receipts, self._copy.paths, writer.name)
-            self._follow_ownership()
+            self._move_if_displaced()
             self._prepare_completion(receipts, metadata)
         except Exception:
-            self._withdraw()
+            self._delete_written()
             raise
-        self._progress.note()
+        self._progress.record()
         self._storage.put(f"{self._folder}/{METADATA}", metadata, self._make_room)
 
-    def tidy_up(self) -> None:
+    def clean_up(self) -> None:
         """Delete this checkpoint's Receipts and Intent, and the checkpoints beyond `keep`."""
         writer = self._writer
         for rank in range(1, writer.ranks):
-            self._progress.note()
+            self._progress.record()
             self._storage.delete(f"{self._folder}/{files.receipt_name(writer.name, rank)}")
         self._storage.delete(f"{self._folder}/{files.intent_name(writer.name)}")
-        writer.pruner.prune(self._home, self._step, self._job, self._progress.note)
-        # Warn if another job has written a later checkpoint into this folder.
-        writer.pruner.say_strangers(self._home, self._step)
+        writer.pruner.prune(self._subfolder, self._step, self._job, self._progress.record)
+        writer.pruner.warn_of_other_jobs(self._subfolder, self._step)
 
     def _await_receipts(self) -> list[Receipt]:
         ranks = range(1, self._writer.ranks)
@@ -119,11 +117,11 @@ class Saving:
         receipts: dict[int, Receipt] = {}
         sizes: dict[str, int] = {}
 
-        def look() -> list[Receipt] | None:
+        def check() -> list[Receipt] | None:
             nonlocal sizes
             before, sizes = sizes, self._storage.list(self._folder)
             if sizes != before:
-                self._progress.note()
+                self._progress.record()
             for name in missing.keys() & sizes.keys():
                 receipt = files.decode(self._read(name), Receipt, f"{self.url}/{name}")
                 rank = missing.pop(name)
@@ -132,18 +130,18 @@ class Saving:
                     raise NotWritten(f"rank {rank}: {receipt.error}")
                 self._written.append(receipt.file)
                 receipts[rank] = receipt
-            self._progress.waits_for = f"ranks {sorted(missing.values())[:8]} of this group"
+            self._progress.waiting_for = f"ranks {sorted(missing.values())[:8]} of this group"
             return None if missing else [receipts[rank] for rank in ranks]
 
-        return self._poll(look) if missing else []
+        return self._poll(check) if missing else []
 
-    def _follow_ownership(self) -> None:
+    def _move_if_displaced(self) -> None:
         """Move what was written into this job's subfolder, if the folder has been taken over."""
         old_folder = self._folder
-        self._home = self._writer.ownership.home()
+        self._subfolder = self._writer.ownership.current_subfolder()
         if self._folder != old_folder:
             for name in self._written:
-                self._progress.note()
+                self._progress.record()
                 self._storage.move(f"{old_folder}/{name}", f"{self._folder}/{name}")
             self._storage.delete_if_empty(old_folder)
 
@@ -151,14 +149,16 @@ class Saving:
         """Check the data files' sizes, back up an existing `.metadata`, and write the Proof."""
         name = self._writer.name
         sizes = self._storage.list(self._folder)
-        parts = {it.file: tuple(entry.part for entry in it.entries) for it in receipts}
+        parts = {
+            receipt.file: tuple(entry.part for entry in receipt.entries) for receipt in receipts
+        }
         # A data file must end where its last part ends.
         for file, (*_, last) in parts.items():
             if sizes.get(file) != last.offset + last.length:
                 raise NotWritten(f"{self.url}/{file} does not have the size that was written")
         if METADATA in sizes:
-            kept = f"{self._folder}/{files.replaced_metadata_name(name)}"
-            self._storage.put(kept, self._read(METADATA), self._make_room)
+            backup = f"{self._folder}/{files.replaced_metadata_name(name)}"
+            self._storage.put(backup, self._read(METADATA), self._make_room)
         proof = Proof(
             version=files.VERSION,
             job=self._job,
@@ -170,7 +170,7 @@ class Saving:
         self._written.append(files.proof_name(name))
         self._put(files.proof_name(name), proof)
 
-    def _withdraw(self) -> None:
+    def _delete_written(self) -> None:
         """Delete the files of a failed save. Any that stay are deleted after a later checkpoint."""
         with contextlib.suppress(StorageFailed):
             for name in reversed(self._written):
@@ -186,15 +186,15 @@ class Saving:
         writer = self._writer
         receipt_name = files.receipt_name(writer.name, writer.rank)
         digests = dict(self._digests())
-        self._progress.waits_for = "rank 0 of this group"
+        self._progress.waiting_for = "rank 0 of this group"
         try:
             intent = self._poll(self._find_intent)
             self._job = intent.job
             for path, digest in digests.items():
                 if intent.tensors.get(path) == digest:
-                    self._copy.leave_to_first_rank(path)
+                    self._copy.skip_duplicate(path)
                 else:
-                    self._copy.keep_as_own(path)
+                    self._copy.rename_for_rank(path)
             self._put(receipt_name, self._write_data())
         except StorageFailed as error:
             with contextlib.suppress(StorageFailed):
@@ -203,9 +203,9 @@ class Saving:
 
     def _find_intent(self) -> Intent | None:
         name = files.intent_name(self._writer.name)
-        for home in ("", self._writer.ownership.subfolder):
-            if name in self._storage.list(files.step_folder(home, self._step)):
-                self._home = home
+        for subfolder in ("", self._writer.ownership.fallback_subfolder):
+            if name in self._storage.list(files.step_folder(subfolder, self._step)):
+                self._subfolder = subfolder
                 return files.decode(self._read(name), Intent, f"{self.url}/{name}")
         return None
 
@@ -213,25 +213,25 @@ class Saving:
 
     @property
     def _folder(self) -> str:
-        return files.step_folder(self._home, self._step)
+        return files.step_folder(self._subfolder, self._step)
 
     def _digests(self) -> list[tuple[str, str]]:
         digests = []
         for item in self._copy.digests():
-            self._progress.note()
+            self._progress.record()
             digests.append(item)
         return digests
 
     def _write_data(self) -> Receipt:
-        name = self._free_data_name()
+        name = self._unused_data_name()
         self._written.append(name)
         entries = self._storage.write(f"{self._folder}/{name}", self._fill, self._make_room)
         # This raises GivenUp if the save was given up meanwhile. Giving up frees the tensors, so
         # the file may be incomplete.
-        self._progress.note()
+        self._progress.record()
         return Receipt(files.VERSION, name, entries)
 
-    def _free_data_name(self) -> str:
+    def _unused_data_name(self) -> str:
         """Return torch's usual data file name, or a unique name if another writer used the folder.
 
         Each writer lists the folder only after its Intent is written. So if two write at the same
@@ -241,7 +241,8 @@ class Saving:
         usual = files.data_name(writer.rank)
         names = self._storage.list(self._folder)
         others = set(files.intents_among(names)) - {files.intent_name(writer.name)}
-        if others or usual in names or METADATA in names or files.proofs_among(names):
+        is_used = others or usual in names or METADATA in names or files.proofs_among(names)
+        if is_used:
             return files.data_name(writer.rank, writer.name)
         return usual
 
@@ -254,7 +255,7 @@ class Saving:
             if unsynced >= _SYNC_BYTES:
                 self._storage.sync(file)
                 unsynced = 0
-            self._progress.note()
+            self._progress.record()
 
         parts = dcp_format.PartWriter(file, on_progress)
         contents = self._copy.contents()
@@ -263,7 +264,7 @@ class Saving:
         return entries
 
     def _put(self, name: str, file: msgspec.Struct) -> None:
-        self._progress.note()
+        self._progress.record()
         self._storage.put(f"{self._folder}/{name}", msgspec.json.encode(file), self._make_room)
 
     def _read(self, name: str) -> bytes:
@@ -274,13 +275,15 @@ class Saving:
 
     def _make_room(self) -> bool:
         """Delete an older checkpoint when the storage is full. Return whether one was deleted."""
-        return self._writer.pruner.make_room(self._home, self._step, self._job, self._progress.note)
+        return self._writer.pruner.make_room(
+            self._subfolder, self._step, self._job, self._progress.record
+        )
 
-    def _poll(self, look: Callable[[], _Found | None]) -> _Found:
-        pause_s = _POLL_FIRST_S
-        while (found := look()) is None:
+    def _poll(self, check: Callable[[], _Found | None]) -> _Found:
+        pause_s = _POLL_MIN_S
+        while (found := check()) is None:
             self._progress.pause(pause_s)
-            pause_s = min(1.5 * pause_s, _POLL_LAST_S)
+            pause_s = min(1.5 * pause_s, _POLL_MAX_S)
         # Reset the text for log messages to its default, "the storage".
-        self._progress.waits_for = Progress.waits_for
+        self._progress.waiting_for = Progress.waiting_for
         return found

@@ -22,13 +22,13 @@ from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-
 from everstep.errors import ConfigError
 
 # The maximum number of tries of one call. Each pause is twice as long as the one before.
-TRIES = 8
+TRIES_MAX = 8
 RETRY_S = 4.0
 # The maximum number of entries in a folder on S3. Listing takes one request per 1,000 entries, and
 # the folder is listed for each checkpoint.
 S3_ENTRIES_MAX = 10_000
 # The suffix of a file's name until the file is complete.
-UNFINISHED = ".tmp"
+TEMPORARY_SUFFIX = ".tmp"
 
 # These storages have no real folders, and an object appears atomically when its upload ends.
 _OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "abfs", "az"})
@@ -52,7 +52,7 @@ def is_full(error: BaseException | None) -> bool:
     return isinstance(error, OSError) and error.errno in _NO_SPACE
 
 
-def _no_room() -> bool:
+def _free_nothing() -> bool:
     return False
 
 
@@ -63,18 +63,18 @@ class Storage:
         """`retry_s` is the sum of the pauses between the tries of one call."""
         self.retry_s = retry_s
         self.url = str(url).rstrip("/") or str(url)
-        self._files: Any = None
+        self._fs: Any = None
         self._root = ""
         self._protocols: frozenset[str] = frozenset()
 
     def open(self) -> None:
         """Find the file system that the URL names. Raises ConfigError if fsspec cannot."""
         try:
-            self._files, root = fsspec.core.url_to_fs(self.url)
+            self._fs, root = fsspec.core.url_to_fs(self.url)
         except (OSError, ValueError, ImportError) as error:
             raise ConfigError(f"checkpoints cannot be written to {self.url}: {error}") from error
         self._root = root.rstrip("/")
-        protocol = self._files.protocol
+        protocol = self._fs.protocol
         self._protocols = frozenset([protocol] if isinstance(protocol, str) else protocol)
         if "://" not in self.url:
             # Keep the absolute path, since the script may change its working directory later.
@@ -94,7 +94,7 @@ class Storage:
 
         def read() -> bytes | None:
             try:
-                return bytes(self._files.cat_file(self._path(name), start=start, end=end))
+                return bytes(self._fs.cat_file(self._path(name), start=start, end=end))
             except FileNotFoundError:
                 if self._is_listed(name):
                     raise
@@ -109,7 +109,7 @@ class Storage:
             return self._ls(folder)
         except NotADirectoryError:
             # A file in the place of a subfolder counts as a missing folder.
-            if not folder or self._files.info(self._path(folder))["type"] == "directory":
+            if not folder or self._fs.info(self._path(folder))["type"] == "directory":
                 raise
             return {}
         except FileNotFoundError:
@@ -128,8 +128,8 @@ class Storage:
 
     def _ls(self, folder: str) -> dict[str, int]:
         path = self._path(folder)
-        self._files.invalidate_cache()
-        entries = self._files.ls(path, detail=True)
+        self._fs.invalidate_cache()
+        entries = self._fs.ls(path, detail=True)
         sizes = {entry["name"].rstrip("/"): entry.get("size") or 0 for entry in entries}
         # If `path` is a file, `ls` returns that file itself. Leave it out.
         return {posixpath.basename(name): size for name, size in sizes.items() if name != path}
@@ -141,7 +141,7 @@ class Storage:
         request = {"Bucket": bucket, "Prefix": prefix, "Delimiter": "/"}
         sizes: dict[str, int] = {}
         while True:
-            page = self._files.call_s3("list_objects_v2", **request, **self._files.req_kw)
+            page = self._fs.call_s3("list_objects_v2", **request, **self._fs.req_kw)
             sizes |= {item["Prefix"]: 0 for item in page.get("CommonPrefixes", ())}
             sizes |= {item["Key"]: item["Size"] for item in page.get("Contents", ())}
             if len(sizes) > S3_ENTRIES_MAX:
@@ -158,8 +158,8 @@ class Storage:
         return {name.removeprefix(prefix).rstrip("/"): size for name, size in sizes.items()}
 
     def _is_listed(self, name: str) -> bool:
-        folder, last = posixpath.split(name)
-        return last in self._list(folder)
+        folder, basename = posixpath.split(name)
+        return basename in self._list(folder)
 
     # ---- writing
 
@@ -167,7 +167,7 @@ class Storage:
         self,
         name: str,
         fill: Callable[[BinaryIO], _Result],
-        make_room: Callable[[], bool] = _no_room,
+        make_room: Callable[[], bool] = _free_nothing,
     ) -> _Result:
         """Write a file by calling `fill(file)`, anew for each try, and return `fill`'s result.
 
@@ -175,15 +175,15 @@ class Storage:
         """
         return self._retry("written", name, lambda: self._write(name, fill), make_room)
 
-    def put(self, name: str, data: bytes, make_room: Callable[[], bool] = _no_room) -> None:
+    def put(self, name: str, data: bytes, make_room: Callable[[], bool] = _free_nothing) -> None:
         """Write a file atomically: a reader sees all of it or nothing."""
 
         def put() -> None:
             if self._is_object_store:
-                self._files.pipe_file(self._path(name), data)
+                self._fs.pipe_file(self._path(name), data)
             else:
-                self._write(name + UNFINISHED, lambda file: file.write(data))
-                self._rename(name + UNFINISHED, name)
+                self._write(name + TEMPORARY_SUFFIX, lambda file: file.write(data))
+                self._rename(name + TEMPORARY_SUFFIX, name)
 
         self._retry("written", name, put, make_room)
 
@@ -201,32 +201,32 @@ class Storage:
 
     def sync(self, file: BinaryIO) -> None:
         """Make what was written to this file so far survive a loss of power."""
-        if isinstance(self._files, LocalFileSystem):
+        if isinstance(self._fs, LocalFileSystem):
             file.flush()
             _fsync(file.fileno())
 
     def _write(self, name: str, fill: Callable[[BinaryIO], _Result]) -> _Result:
         self._make_folder_of(name)
         try:
-            with self._files.open(self._path(name), "wb") as file:
+            with self._fs.open(self._path(name), "wb") as file:
                 result = fill(file)
                 self.sync(file)
         except Exception:
             # Delete the partial file, which would otherwise use up space on a full disk.
             with contextlib.suppress(Exception):
-                self._files.rm_file(self._path(name))
+                self._fs.rm_file(self._path(name))
             raise
         return result
 
     def _make_folder_of(self, name: str) -> None:
         # On an object store `makedirs` would create a bucket whose name is mistyped.
         if not self._is_object_store:
-            self._files.makedirs(posixpath.dirname(self._path(name)), exist_ok=True)
+            self._fs.makedirs(posixpath.dirname(self._path(name)), exist_ok=True)
 
     def _rename(self, name: str, new_name: str) -> None:
         old, new = self._path(name), self._path(new_name)
-        if type(self._files) is not LocalFileSystem:
-            self._files.mv(old, new)
+        if type(self._fs) is not LocalFileSystem:
+            self._fs.mv(old, new)
             return
         # fsspec's `mv` is not used: if the rename fails it copies the file, which is not atomic.
         os.replace(old, new)
@@ -241,7 +241,7 @@ class Storage:
     def delete(self, name: str) -> None:
         def delete() -> None:
             try:
-                self._files.rm_file(self._path(name))
+                self._fs.rm_file(self._path(name))
             except FileNotFoundError:
                 if self._is_listed(name):
                     raise
@@ -251,7 +251,7 @@ class Storage:
     def delete_if_empty(self, folder: str) -> None:
         def delete() -> None:
             if not self._list(folder) and self._is_listed(folder):
-                self._files.rmdir(self._path(folder))
+                self._fs.rmdir(self._path(folder))
 
         if not self._is_object_store:
             self._retry("deleted", folder, delete)
@@ -263,10 +263,10 @@ class Storage:
         verb: str,
         name: str,
         call: Callable[[], _Result],
-        make_room: Callable[[], bool] = _no_room,
+        make_room: Callable[[], bool] = _free_nothing,
     ) -> _Result:
         # The pauses double up to half of `retry_s`, so they add up to almost `retry_s`.
-        pauses_s = [self.retry_s / 2**number for number in range(TRIES - 1, 0, -1)]
+        pauses_s = [self.retry_s / 2**number for number in range(TRIES_MAX - 1, 0, -1)]
         was_full = False
         while True:
             try:

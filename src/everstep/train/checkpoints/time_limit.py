@@ -13,22 +13,22 @@ from everstep.train.checkpoints.storage import GivenUp
 
 
 class Progress:
-    """Tracks when a save last made progress. The saving thread reports progress with `note`."""
+    """Tracks when a save last made progress. The saving thread calls `record` each time."""
 
     # What the save is waiting for, as text for log messages.
-    waits_for = "the storage"
+    waiting_for = "the storage"
 
     def __init__(self) -> None:
-        self._noted_at = time.monotonic()
+        self._recorded_at = time.monotonic()
         self._is_given_up = threading.Event()
 
     @property
-    def still_s(self) -> float:
-        return time.monotonic() - self._noted_at
+    def stalled_s(self) -> float:
+        return time.monotonic() - self._recorded_at
 
-    def note(self) -> None:
+    def record(self) -> None:
         """Record progress. Raise GivenUp if the save was given up."""
-        self._noted_at = time.monotonic()
+        self._recorded_at = time.monotonic()
         self.pause(0.0)
 
     def pause(self, seconds: float) -> None:
@@ -41,70 +41,70 @@ class Progress:
 
 
 class TimedWork:
-    """Runs `work` on a thread, and calls `on_stuck` if it makes no progress for `limit_s`.
+    """Runs `work` on a thread, and calls `on_timeout` if it makes no progress for `timeout_s`.
 
     `on_late` is an early warning, and is called at most once.
     """
 
-    # `on_late` is called after this fraction of the limit without progress.
-    _LATE_SHARE = 0.2
+    # `on_late` is called after this fraction of the timeout without progress.
+    _LATE_FRACTION = 0.2
 
     def __init__(
         self,
         work: Callable[[], None],
         progress: Progress,
-        limit_s: float,
+        timeout_s: float,
         *,
         on_late: Callable[[], None],
-        on_stuck: Callable[[], None],
+        on_timeout: Callable[[], None],
     ) -> None:
         self._work = work
         self._progress = progress
-        self._limit_s = limit_s
+        self._timeout_s = timeout_s
         self._on_late = on_late
-        self._on_stuck = on_stuck
-        # This is set when the work ends or is cancelled. It stops the thread that keeps the time.
-        self._has_ended = threading.Event()
+        self._on_timeout = on_timeout
+        # This is set when the work ends or is cancelled.
+        self._stop_watchdog = threading.Event()
         # This is set when there is nothing to wait for: the work has ended, or was given up.
         self.is_over = threading.Event()
 
     def start(self) -> None:
         worker = threading.Thread(target=self._run, name="everstep-checkpoint", daemon=True)
-        clock = threading.Thread(target=self._keep_time, name="everstep-checkpoint-clock")
-        clock.daemon = False
+        watchdog = threading.Thread(target=self._run_watchdog, name="everstep-checkpoint-clock")
+        watchdog.daemon = False
         try:
             worker.start()
         except RuntimeError:
             # A Manager may end in an `atexit` handler, where some Python versions start no threads.
             self._run()
         else:
-            clock.start()
+            watchdog.start()
 
     def cancel(self) -> None:
-        """Give the work up, without calling `on_late` or `on_stuck`."""
+        """Give the work up, without calling `on_late` or `on_timeout`."""
         self._progress.give_up()
-        self._has_ended.set()
+        self._stop_watchdog.set()
 
     def _run(self) -> None:
         try:
             self._work()
         finally:
-            self._has_ended.set()
+            self._stop_watchdog.set()
             self.is_over.set()
 
-    def _keep_time(self) -> None:
+    def _run_watchdog(self) -> None:
         try:
-            if self._stands_still(self._LATE_SHARE * self._limit_s):
+            if self._wait_for_stall(self._LATE_FRACTION * self._timeout_s):
                 self._on_late()
-            if self._stands_still(self._limit_s):
+            if self._wait_for_stall(self._timeout_s):
                 self._progress.give_up()
-                self._on_stuck()
+                self._on_timeout()
         finally:
             self.is_over.set()
 
-    def _stands_still(self, seconds: float) -> bool:
+    def _wait_for_stall(self, seconds: float) -> bool:
         """Wait until the work has made no progress for `seconds` (True), or has ended (False)."""
-        while not self._has_ended.wait(max(0.0, seconds - self._progress.still_s)):
-            if self._progress.still_s >= seconds:
+        while not self._stop_watchdog.wait(max(0.0, seconds - self._progress.stalled_s)):
+            if self._progress.stalled_s >= seconds:
                 return True
         return False

@@ -41,7 +41,7 @@ def tree_name(rank: int) -> str:
 
 
 @dataclasses.dataclass
-class _Held:
+class _LocalTensor:
     """This rank's part of a tensor. `values` is None if another rank writes it, or once freed."""
 
     shard: Shard
@@ -61,7 +61,7 @@ class StateCopy:
         self._rank = rank
         self._is_copied = not is_last
         self._tree, tensors = flatten(state)
-        self._held = {path: self._hold(tensor) for path, tensor in tensors.items()}
+        self._tensors = {path: self._hold(tensor) for path, tensor in tensors.items()}
         self._names = {path: path for path in tensors}
         self.size = sum(local_of(tensor).nbytes for tensor in tensors.values())
         # The non-tensor values, and all values' key paths. They are saved only for other tools,
@@ -78,7 +78,7 @@ class StateCopy:
             if is_plain:
                 self._plain_values[name] = dcp_format.serialized(value)
 
-    def _hold(self, tensor: torch.Tensor) -> _Held:
+    def _hold(self, tensor: torch.Tensor) -> _LocalTensor:
         local = local_of(tensor)
         # These are the strides of a copy, without a view's gaps. A meta tensor takes no memory.
         strides = tuple(torch.empty_like(local, device="meta").stride())
@@ -87,23 +87,23 @@ class StateCopy:
             values = _on_host(local) if self._is_copied else local
         if local.is_cuda and not self._is_copied:
             torch.cuda.synchronize(local.device)
-        return _Held(dcp_format.shard_of(tensor), strides, is_sharded(tensor), values)
+        return _LocalTensor(dcp_format.shard_of(tensor), strides, is_sharded(tensor), values)
 
     def digests(self) -> Iterator[tuple[str, str]]:
         """Yield a digest of each tensor that is not sharded, with its path."""
-        for path, held in self._held.items():
-            if not held.is_sharded and held.values is not None:
-                digest = xxhash.xxh3_128(repr(held.shard).encode())
-                values = self._contiguous(held.values)
+        for path, local in self._tensors.items():
+            if not local.is_sharded and local.values is not None:
+                digest = xxhash.xxh3_128(repr(local.shard).encode())
+                values = self._contiguous(local.values)
                 if values.numel():
                     digest.update(memory_of(as_bytes(values)))
                 yield path, digest.hexdigest()
 
-    def leave_to_first_rank(self, path: str) -> None:
+    def skip_duplicate(self, path: str) -> None:
         """Do not write this tensor, because rank 0 writes the same values."""
-        self._held[path].values = None
+        self._tensors[path].values = None
 
-    def keep_as_own(self, path: str) -> None:
+    def rename_for_rank(self, path: str) -> None:
         """Write this tensor under a name of this rank's own, because rank 0 has other values."""
         self._names[path] = f"rank{self._rank}.{path}"
 
@@ -112,22 +112,28 @@ class StateCopy:
         yield tree_name(self._rank), None, dcp_format.serialized(self._manifest())
         for name, data in self._plain_values.items():
             yield name, None, data
-        for path, held in self._held.items():
-            if held.values is not None:
-                yield self._names[path], held.shard, self._contiguous(held.values)
+        for path, local in self._tensors.items():
+            if local.values is not None:
+                yield self._names[path], local.shard, self._contiguous(local.values)
 
     def release(self) -> None:
         """Free the tensors, from any thread. A file that is being written may then lack some."""
-        for held in self._held.values():
-            held.values = None
+        for local in self._tensors.values():
+            local.values = None
 
     def _contiguous(self, values: torch.Tensor) -> torch.Tensor:
         return values if self._is_copied else _on_host(values)
 
     def _manifest(self) -> bytes:
         nodes = tuple(
-            TensorNode(self._names[path], number, held.shard.dtype, held.shard.sizes, held.strides)
-            for number, (path, held) in enumerate(self._held.items())
+            TensorNode(
+                self._names[path],
+                number,
+                local.shard.dtype,
+                local.shard.sizes,
+                local.strides,
+            )
+            for number, (path, local) in enumerate(self._tensors.items())
         )
         sizes = tuple(math.prod(node.shape) * DTYPES[node.dtype].itemsize for node in nodes)
         return manifests.encode(
@@ -150,7 +156,7 @@ def _is_written_here(tensor: Any) -> bool:
     if position is None or (tensor.numel() > 0 and local_of(tensor).numel() == 0):
         return False
     placed = zip(tensor.placements, position, strict=True)
-    return not any(placement.is_replicate() and at > 0 for placement, at in placed)
+    return not any(placement.is_replicate() and coordinate > 0 for placement, coordinate in placed)
 
 
 # ---- back to a state
@@ -172,37 +178,39 @@ def decode(data: bytes, url: str) -> Manifest:
     return manifests.decode(current, manifests.Limits())
 
 
-def check_same_script(manifest: Manifest, own: Mapping[str, object], url: str) -> None:
-    """Raise ConfigError if the saved state has other names, shapes or dtypes than `own`."""
-    saved = build(manifest, make_sharded=_whole_node)
-    if detail := misfits(saved, _whole(own), SAME_KEYS_UNDER, where="in the checkpoint"):
+def check_same_script(manifest: Manifest, script_state: Mapping[str, object], url: str) -> None:
+    """Raise ConfigError if the saved state has other names, shapes or dtypes than the script's."""
+    saved = build(manifest, make_sharded=_unsharded_node)
+    if detail := misfits(
+        saved, _unsharded(script_state), SAME_KEYS_UNDER, peer_label="in the checkpoint"
+    ):
         raise ConfigError(
             f"{url} was saved by another script, or before this one was changed: {detail}. Start "
             "the script as it was then, or use another folder for checkpoints"
         )
 
 
-def _whole_node(node: ShardedNode, local: object) -> object:
+def _unsharded_node(node: ShardedNode, local: object) -> object:
     assert isinstance(local, TensorNode)
     return TensorNode(local.path, local.region, local.dtype, node.shape, node.strides)
 
 
-def _whole(value: object) -> Any:
+def _unsharded(value: object) -> Any:
     """Return the state with a full-size meta tensor in place of each sharded tensor."""
     if isinstance(value, torch.Tensor) and is_sharded(value):
         return torch.empty(value.shape, dtype=value.dtype, device="meta")
     if isinstance(value, Mapping):
-        return {key: _whole(item) for key, item in value.items()}
-    return [_whole(item) for item in value] if isinstance(value, list | tuple) else value
+        return {key: _unsharded(item) for key, item in value.items()}
+    return [_unsharded(item) for item in value] if isinstance(value, list | tuple) else value
 
 
 def empty_state(
-    manifest: Manifest, own: Mapping[str, object]
+    manifest: Manifest, script_state: Mapping[str, object]
 ) -> tuple[dict[str, object], dict[str, Any]]:
     """Return the saved state with unfilled tensors, and a dict of those tensors by name."""
     tensors: dict[str, Any] = {}
-    meshes = Meshes(own)
-    alike = dict(_counterparts(build(manifest), own))
+    meshes = Meshes(script_state)
+    templates = dict(_counterparts(build(manifest), script_state))
 
     def make_tensor(node: TensorNode) -> object:
         tensors[node.path] = torch.empty_strided(
@@ -212,29 +220,29 @@ def empty_state(
 
     def make_sharded(node: ShardedNode, local: object) -> object:
         name = manifest.tensors[node.part].path
-        like = alike.get((node.spread, node.shape))
-        if like is None:
+        template = templates.get((node.spread, node.shape))
+        if template is None:
             tensors[name] = meshes.build(node, local)
         else:
-            tensors[name] = torch.empty_like(like, dtype=tensors[name].dtype)
+            tensors[name] = torch.empty_like(template, dtype=tensors[name].dtype)
         return tensors[name]
 
     return build(manifest, make_tensor, make_sharded), tensors
 
 
 def _counterparts(
-    saved: object, own: object
+    saved: object, script_state: object
 ) -> Iterator[tuple[tuple[str, tuple[int, ...]], torch.Tensor]]:
-    """Yield ((spread, shape), own tensor) for each saved sharded tensor that `own` has too.
+    """Yield ((spread, shape), the script's tensor) for each saved sharded tensor that it has too.
 
-    The *spread* is how the tensor was sharded when it was saved. `own` has no optimizer state yet,
-    so `empty_state` shards that state like a parameter that has the same spread and shape.
+    The *spread* is how the tensor was sharded when it was saved. The script has no optimizer state
+    yet, so `empty_state` shards that state like a parameter that has the same spread and shape.
     """
-    if isinstance(saved, Sharded) and isinstance(own, torch.Tensor):
-        yield (saved.node.spread, saved.node.shape), own
-    elif isinstance(saved, Mapping) and isinstance(own, Mapping):
-        for key in own.keys() & saved.keys():
-            yield from _counterparts(saved[key], own[key])
-    elif isinstance(saved, list | tuple) and isinstance(own, list | tuple):
-        for one, other in zip(saved, own, strict=False):
-            yield from _counterparts(one, other)
+    if isinstance(saved, Sharded) and isinstance(script_state, torch.Tensor):
+        yield (saved.node.spread, saved.node.shape), script_state
+    elif isinstance(saved, Mapping) and isinstance(script_state, Mapping):
+        for key in script_state.keys() & saved.keys():
+            yield from _counterparts(saved[key], script_state[key])
+    elif isinstance(saved, list | tuple) and isinstance(script_state, list | tuple):
+        for saved_item, script_item in zip(saved, script_state, strict=False):
+            yield from _counterparts(saved_item, script_item)
