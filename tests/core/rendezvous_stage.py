@@ -69,7 +69,7 @@ class RendezvousStage:
         self._lines: list[str] = []
         self._hosts = True
         self._wants = NodeSpec(node_id="", nonce="", join_timeout_s=30.0, last_call_s=5.0)
-        self._machine = self._new_machine(is_return=False)
+        self._machine = self._new_machine(has_run_before=False)
 
     def run(self, command: str) -> str:
         verb, *words = command.split()
@@ -131,7 +131,7 @@ class RendezvousStage:
         self._say(self.actors[name], machine.join(machine.restarts + 1))
 
     def _stand(self, name: str, health: str) -> None:
-        self._say(self.actors[name], self.actors[name].machine.stand(NodeHealth(health)))
+        self._say(self.actors[name], self.actors[name].machine.report_health(NodeHealth(health)))
 
     def _report(self, name: str, news: str, culprit: str = "") -> None:
         actor = self.actors[name]
@@ -192,7 +192,7 @@ class RendezvousStage:
         for actor in self.actors.values():
             actor.link, actor.inbox = 0, []
             actor.machine.link_down()
-        self._machine = self._new_machine(is_return=True)
+        self._machine = self._new_machine(has_run_before=True)
 
     def _wait(self, seconds: str) -> None:
         """With a heartbeat of everybody that is not stopped each second."""
@@ -211,10 +211,12 @@ class RendezvousStage:
 
     # ---- the lighthouse
 
-    def _new_machine(self, is_return: bool) -> RendezvousMachine:
+    def _new_machine(self, has_run_before: bool) -> RendezvousMachine:
         self._lives += 1
         life = f"life{self._lives}"
-        machine = RendezvousMachine(RendezvousConfig(group="", life=life, is_return=is_return))
+        machine = RendezvousMachine(
+            RendezvousConfig(group="", life=life, has_run_before=has_run_before)
+        )
         self._perform(machine.start(self.now))
         return machine
 
@@ -254,8 +256,8 @@ class RendezvousStage:
             message = actor.inbox.pop(0)
             self._say(actor, actor.machine.receive(message))
             self._told(actor)
-            if actor.machine.host is not None and self._hosts:
-                round_ = actor.machine.host
+            if actor.machine.round_to_host is not None and self._hosts:
+                round_ = actor.machine.round_to_host
                 self._say(actor, actor.machine.hosted(round_, f"{actor.name}:{29500 + round_.n}"))
 
     def _told(self, actor: NodeActor) -> None:

@@ -77,7 +77,7 @@ def test_an_agent_that_gives_up_leaves_the_group_failed() -> None:
         kind=EventKind.GROUP_FAILED, at=200.5, replica_id="1", action="no restarts (--max-restarts)"
     )
     group = told(FOUNDED, FAILED, final).groups["1"]
-    assert (group.state, group.then) == (GroupState.FAILED, "no restarts (--max-restarts)")
+    assert (group.state, group.agent_action) == (GroupState.FAILED, "no restarts (--max-restarts)")
 
 
 def test_a_silent_group_has_failed_once_the_others_went_on_without_it() -> None:
@@ -113,8 +113,8 @@ def test_groups_that_left_at_the_end_of_their_script_have_finished_when_the_job_
 
 def test_what_the_machine_knows_counts_more_than_the_events() -> None:
     chronicle = told()
-    chronicle.agree({"0": GroupState.TRAINING}, 300.0)
-    chronicle.agree({"0": GroupState.TRAINING}, 400.0)
+    chronicle.reconcile({"0": GroupState.TRAINING}, 300.0)
+    chronicle.reconcile({"0": GroupState.TRAINING}, 400.0)
     assert (chronicle.groups["0"].state, chronicle.groups["0"].since) == (
         GroupState.TRAINING,
         300.0,

@@ -79,7 +79,7 @@ def test_a_group_that_is_given_up_gets_the_whole_command_and_a_restart_while_its
         )
         assert f"`everstep run {HERE} train.py --lr 3`" in text
         assert (f"`everstep restart 1 --job night {HERE}`" in text) == one_agent
-        assert book.links_that_had("1") == ([0] if one_agent else [])
+        assert book.former_links_of("1") == ([0] if one_agent else [])
 
 
 def test_a_group_that_came_back_and_hangs_is_not_called_ready():

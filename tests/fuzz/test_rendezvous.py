@@ -75,9 +75,11 @@ STEPS = st.one_of(
 
 @given(st.booleans(), st.lists(STEPS, max_size=60))
 def test_whatever_it_is_told_it_goes_on(
-    is_return: bool, steps: list[NodeMessage | LinkClosed | str]
+    has_run_before: bool, steps: list[NodeMessage | LinkClosed | str]
 ) -> None:
-    machine = RendezvousMachine(RendezvousConfig(group="", life="me", is_return=is_return))
+    machine = RendezvousMachine(
+        RendezvousConfig(group="", life="me", has_run_before=has_run_before)
+    )
     now = 0.0
     effects = machine.start(now)
     hosts: list[tuple[int, RendezvousRound]] = []

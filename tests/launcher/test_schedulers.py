@@ -163,7 +163,7 @@ def test_a_node_that_the_user_may_not_drain_is_left_with_the_command_for_an_oper
 
 def test_a_pod_is_excluded_by_the_name_of_its_node_since_the_next_has_another_address() -> None:
     found = settings("--local-addr 10.1.2.3 x.py", {"EVERSTEP_NODE_NAME": "gpu-7"})
-    assert found.node.excluded_as == "gpu-7"
+    assert found.node.machine_name == "gpu-7"
 
 
 def test_a_line_may_begin_with_the_hosts_name(spawn: Spawner, tmp_path: Path) -> None:

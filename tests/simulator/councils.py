@@ -104,7 +104,7 @@ class Node:
         until = clock.now + LEAVE_S
 
         def look():
-            if self.council is council and (council.is_released(self.now) or clock.now >= until):
+            if self.council is council and (council.may_exit(self.now) or clock.now >= until):
                 self.end(has_power=True)
             elif self.council is council:
                 clock.after(0.02, look)
@@ -234,9 +234,9 @@ class Cluster:
                 super().__init__(me, now)
                 self.added = []
 
-            def _add(self, entry, now):
+            def _add_entry(self, entry, now):
                 before = self.entry.position
-                out = super()._add(entry, now)
+                out = super()._add_entry(entry, now)
                 self.added.append((self.entry.position, before))
                 return out
 

@@ -99,7 +99,7 @@ class RendezvousWorld:
         config = RendezvousConfig(
             group="",
             life=f"life{self._lives}",
-            is_return=self._lives > 1,
+            has_run_before=self._lives > 1,
             heartbeat_interval_s=BEAT_S,
             heartbeat_timeout_s=SILENT_S,
         )

@@ -192,11 +192,11 @@ class SimNode:
                 return
         if machine.closed is not None:
             return
-        if machine.host is not None:
+        if machine.round_to_host is not None:
             if self.world.strikes("kill-host"):
                 self.kill()
                 return
-            round_ = machine.host
+            round_ = machine.round_to_host
             self.send(machine.hosted(round_, f"{self.name}/{round_}"))
         if machine.stage is NodeStage.IDLE or machine.needs_new_round:
             self.send(machine.join())

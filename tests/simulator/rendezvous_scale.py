@@ -87,8 +87,8 @@ class ScaleRounds:
                 continue
             node = self.nodes[link - 1]
             self._from_node(link - 1, node.receive(message))
-            if node.host is not None:
-                self._from_node(link - 1, node.hosted(node.host, "10.0.0.1:29500"))
+            if node.round_to_host is not None:
+                self._from_node(link - 1, node.hosted(node.round_to_host, "10.0.0.1:29500"))
 
     def describe(self, name: str) -> str:
         messages, size = self.messages / self.count, self.bytes / self.count

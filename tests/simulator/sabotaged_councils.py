@@ -13,7 +13,7 @@ class VotesForAnOlderLog(Raft):
 
 
 class VotesTwice(Raft):
-    def _is_free_for(self, candidate):
+    def _may_vote_for(self, candidate):
         return True
 
 
@@ -31,14 +31,18 @@ class CountsHalfAsMajority(Raft):
 class IgnoresTerms(Raft):
     """Takes the entries of a leader whose term is over."""
 
-    def _append(self, sender, append, now):
+    def _on_append(self, sender, append, now):
         self.entry = append.entry or self.entry
-        return super()._append(sender, append, now)
+        return super()._on_append(sender, append, now)
 
 
 class StandsWithoutTrial(Raft):
-    def _try(self, now):
-        return self._stand(now) if self.me in self.entry.voters else super()._try(now)
+    def _start_pre_vote(self, now):
+        return (
+            self._start_election(now)
+            if self.me in self.entry.voters
+            else super()._start_pre_vote(now)
+        )
 
 
 class DropsSilentVotersAtOnce(Council):

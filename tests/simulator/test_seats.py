@@ -176,7 +176,7 @@ class ForgetsWhatNodesHold(Seats):
 
 class NeverFreesASeat(Seats):
     def go(self, node_id):
-        self._barrier.go(node_id)
+        self._barrier.remove(node_id)
 
 
 class ForgetsAtARestart(RendezvousMachine):
@@ -191,7 +191,7 @@ class KeepsTheSeatsOfTheDead(RendezvousMachine):
 
 class DoesNotWaitForTheLiving(RendezvousMachine):
     def tick(self, now):
-        self._return_until = None
+        self._return_deadline = None
         return super().tick(now)
 
 
@@ -287,7 +287,7 @@ def test_a_stray_node_does_not_break_up_a_world_that_runs():
     world = World(1, 1)
     member = world.start(as_world=True)
     world.wait(TICK_S)
-    world.say(member, member.machine.hosted(member.machine.host, "host:1"))
+    world.say(member, member.machine.hosted(member.machine.round_to_host, "host:1"))
     stray = world.start()
     world.wait(TICK_S)
     assert "same --replica-groups" in stray.machine.refusal.detail
@@ -302,4 +302,4 @@ def test_the_next_job_of_the_same_name_may_be_one_world_again():
     world.nodes.remove(node)
     sharded = world.start(as_world=True)
     world.wait(TICK_S)
-    assert sharded.machine.host is not None
+    assert sharded.machine.round_to_host is not None

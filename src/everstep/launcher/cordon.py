@@ -122,7 +122,7 @@ def _cordon(node: ScheduledNode, settings: JobSettings, target: LinkTarget) -> N
     except EverstepError as error:
         log.warning("it is unknown whether this node is excluded, so it is not cordoned: %s", error)
         return
-    name = settings.node.excluded_as
+    name = settings.node.machine_name
     if name not in excluded:
         return
     reason = " ".join(f"Everstep job {settings.job_id}: {excluded[name]}".split())

@@ -174,7 +174,7 @@ class FailoverNode:
         self._receive(Leave())
         deadline = time.monotonic() + LEAVE_S
         while (now := time.monotonic()) < deadline:
-            if self._council.is_released(now):
+            if self._council.may_exit(now):
                 return
             await asyncio.sleep(LOOK_S)
 
@@ -299,7 +299,7 @@ class FailoverNode:
             voters=council.voters,
             is_voter=council.me in council.voters,
             phase=council.phase,
-            without_leader_s=0.0 if has_leader else time.monotonic() - council.led_at,
+            without_leader_s=0.0 if has_leader else time.monotonic() - council.leader_known_at,
             why_nobody_leads="" if has_leader else self._why_nobody_leads(),
             has_searched=council.search.is_complete,
             foreign=frozenset(self._letters.foreign),

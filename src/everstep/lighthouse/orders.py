@@ -80,7 +80,7 @@ class Orders:
             raise LookupError(f"{STOPPED}: run its command again to go on")
         why = "an operator restarts it"
         # An agent that has ended this group can still be reached over the link of another group.
-        if not self.book.links_of(name) and (links := self.book.links_that_had(name)):
+        if not self.book.links_of(name) and (links := self.book.former_links_of(name)):
             self._send(Order(OrderKind.RESTART, name, why), links)
             return f"{_named(name)}: starting again, with all restarts given back"
         links = self._links_of(name)

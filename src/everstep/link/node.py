@@ -165,7 +165,7 @@ class NodeClient:
                 if self._machine.stage is NodeStage.IDLE:
                     # A round formed and ended again before this thread woke up.
                     self._send(self._machine.join())
-                host = self._machine.host
+                host = self._machine.round_to_host
                 if host is not None:
                     self._host(host, open_store)
                     continue
@@ -252,7 +252,7 @@ class NodeClient:
         When all healthy nodes have FINISHED, the rendezvous is closed.
         """
         with self._changed:
-            self._send(self._machine.stand(health))
+            self._send(self._machine.report_health(health))
 
     @property
     def is_registered(self) -> bool:
@@ -455,7 +455,7 @@ class NodeClient:
             return
         match refusal.code:
             case NodeRefusal.EXCLUDED:
-                admit = self.target.command("nodes", "admit", self._machine.spec.excluded_as)
+                admit = self.target.command("nodes", "admit", self._machine.spec.machine_name)
                 raise NodeExcluded(f"{refusal.detail}. Repair it, then `{admit}`")
             case NodeRefusal.NEEDED_ELSEWHERE:
                 raise NodeNeededElsewhere(refusal.needed_in)

@@ -18,7 +18,7 @@ GONE_S = 5.0
 AGENTS_MAX = 20_000
 
 
-class _Heard(msgspec.Struct):
+class _LastContact(msgspec.Struct):
     at: float
     volunteers: bool
 
@@ -28,43 +28,47 @@ class Attendance:
 
     def __init__(self, voters: Iterable[Peer], now: float) -> None:
         """`voters` count as willing to vote, but not as answering until they are heard."""
-        self._heard = {voter: _Heard(now - ANSWERING_S, volunteers=True) for voter in voters}
+        self._contacts = {
+            voter: _LastContact(now - ANSWERING_S, volunteers=True) for voter in voters
+        }
 
     def heard(self, peer: Peer, now: float, volunteers: bool | None = None) -> None:
         """Note a letter from `peer`, and whether it is willing to vote (None if not stated)."""
-        known = self._heard.get(peer)
+        known = self._contacts.get(peer)
         if known is not None:
             known.at = now
-            known.volunteers = known.volunteers if volunteers is None else volunteers
-        elif len(self._heard) < AGENTS_MAX:
-            self._heard[peer] = _Heard(now, bool(volunteers))
+            if volunteers is not None:
+                known.volunteers = volunteers
+        elif len(self._contacts) < AGENTS_MAX:
+            self._contacts[peer] = _LastContact(now, bool(volunteers))
 
     def forget(self, peer_id: str) -> None:
-        self._heard = {peer: heard for peer, heard in self._heard.items() if peer.id != peer_id}
+        self._contacts = {peer: last for peer, last in self._contacts.items() if peer.id != peer_id}
 
     def remove_gone(self, now: float) -> list[Peer]:
         """Forget the agents that have been silent for too long, and return them."""
-        gone = [peer for peer, heard in self._heard.items() if now >= heard.at + GONE_S]
+        gone = [peer for peer, last in self._contacts.items() if now >= last.at + GONE_S]
         for peer in gone:
-            del self._heard[peer]
+            del self._contacts[peer]
         return gone
 
     def answering(self, now: float) -> set[Peer]:
-        return {peer for peer, heard in self._heard.items() if now < heard.at + ANSWERING_S}
+        return {peer for peer, last in self._contacts.items() if now < last.at + ANSWERING_S}
 
-    def volunteers(self, voters: Iterable[Peer], now: float, *, is_hurried: bool) -> list[Peer]:
+    def volunteers(self, voters: Iterable[Peer], now: float, *, drop_silent: bool) -> list[Peer]:
         """Return the agents willing to vote: first the current voters, then others that answer.
 
-        A silent voter is left out at once if `is_hurried`, or if another voter wants to leave.
+        A silent voter is left out at once if `drop_silent`, or if another voter wants to leave.
         """
         answering = self.answering(now)
-        known = [voter for voter in voters if voter in self._heard]
-        staying = [voter for voter in known if self._heard[voter].volunteers]
-        if is_hurried or staying != known:
+        known = [voter for voter in voters if voter in self._contacts]
+        staying = [voter for voter in known if self._contacts[voter].volunteers]
+        is_a_voter_leaving = staying != known
+        if drop_silent or is_a_voter_leaving:
             staying = [voter for voter in staying if voter in answering]
         others = [
             peer
-            for peer, heard in self._heard.items()
-            if heard.volunteers and peer in answering and peer not in staying
+            for peer, last in self._contacts.items()
+            if last.volunteers and peer in answering and peer not in staying
         ]
         return staying + others

@@ -13,15 +13,12 @@ file adds what Raft leaves to its user:
     forcing       One agent takes the lead of a council that has lost its majority for good.
 
 Agents send each other *letters* (letters.py). To poll an agent is to send it a `View`, which says
-what the sender knows of its council. The answer is a `View` too. This file does no I/O: it returns
-each letter in a `Post`, which tells the caller where to send it.
-
-Raft keeps only its newest *entry*, which holds the voters and the lighthouse's journal record. An
-entry's *position* is its term and index. The job's *phase* is derived from the journal record.
+what the sender knows of its council. The answer is a `View` too.
 """
 
 import dataclasses
 import hashlib
+from typing import NamedTuple
 
 import msgspec
 
@@ -37,7 +34,7 @@ from everstep.core.failover.letters import (
     RaftMessage,
     View,
 )
-from everstep.core.failover.raft import Out, Raft
+from everstep.core.failover.raft import Outgoing, Raft
 from everstep.core.failover.search import Search
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.core.messages import JournalRecord
@@ -45,19 +42,19 @@ from everstep.core.types import BoundedDict, host_and_port
 
 # The interval at which an agent polls its leader. While the leader is silent, the agent polls every
 # address that it knows, at half this interval.
-ASK_S = 0.5
+POLL_S = 0.5
 # The interval at which a leader polls the endpoints and the addresses of lost nodes.
 INVITE_S = 1.0
 # Without an operator's order, an agent forces the lead only after this long without a leader. If
 # the council lives on with other voters, its leader has invited this agent by then.
-FORCE_S = 3.0
+FORCE_AFTER_S = 3.0
 # An agent remembers at most this many addresses of each kind.
 ABSENT_MAX = 16
 HINTS_MAX = 16
 ENDPOINTS_MAX = 64
 OTHER_JOBS_MAX = 16
 # A forced lead raises the term past the next multiple of this number, which no election reaches.
-ERA = 1 << 32
+TERMS_PER_ERA = 1 << 32
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -94,7 +91,7 @@ class NoAnswer(msgspec.Struct, frozen=True):
 
 
 class Leave(msgspec.Struct, frozen=True):
-    """This agent is about to exit. It should first wait until `Council.is_released` is true."""
+    """This agent is about to exit. It should first wait until `Council.may_exit` is true."""
 
 
 class ForceLead(msgspec.Struct, frozen=True):
@@ -104,21 +101,31 @@ class ForceLead(msgspec.Struct, frozen=True):
 Event = Letter | NoAnswer | Leave | ForceLead
 
 
+class _Precedence(NamedTuple):
+    """When two councils meet, the one with the higher precedence stays."""
+
+    trains: bool
+    has_leader: bool
+    term: int
+    voters: int
+    council: str
+
+
 class Council:
     """The state machine of one agent. After each call, check whether `raft.leader` changed."""
 
     def __init__(self, config: CouncilConfig, now: float, raft_type: type[Raft] = Raft) -> None:
         self._config = config
         self._raft_type = raft_type
-        self._volunteers = config.volunteers
+        self._is_volunteer = config.volunteers
         self._started_at = now
-        self._ask_at = now
+        self._poll_at = now
         self._invite_at = now
         # More addresses to poll: those of unexpected senders, and of leaders that others named.
-        self._hints: dict[str, None] = BoundedDict(HINTS_MAX)
+        self._hinted_addresses: dict[str, None] = BoundedDict(HINTS_MAX)
         # The addresses of past and present voters. They are polled while the leader is silent,
         # since an agent at one of them may have forced the lead.
-        self._former: tuple[str, ...] = ()
+        self._voter_addresses: tuple[str, ...] = ()
         # The job's endpoints are this agent's own, and those of the other agents of its council.
         self._endpoints = dict.fromkeys(config.endpoints)
         # For each address at which another job has answered, the endpoints of that job.
@@ -139,11 +146,11 @@ class Council:
         self.phase = JobPhase.NEW
         self._position: Position = (0, 0)
         # The latest term in which this agent has led, and the agents that it heard in that term.
-        self._led_in = 0
+        self._last_led_term = 0
         self._attendance = Attendance((), now)
         # When a leader was last known.
-        self.led_at = now
-        # For each voter whose address has answered since `led_at`: whether it is proved dead.
+        self.leader_known_at = now
+        # For each voter whose address has answered since then: whether it is proved dead.
         self._is_dead: dict[str, bool] = {}
 
     @property
@@ -155,75 +162,77 @@ class Council:
         """The voters that are dead, or have not been heard since the leader was lost."""
         return [v for v in self.voters if v != self.me and self._is_dead.get(v.id, True)]
 
-    def is_released(self, now: float) -> bool:
+    def may_exit(self, now: float) -> bool:
         """Return whether this agent can end without costing the others their majority."""
         if self.raft.leads:
             return self.voters == (self.me,) and not self._successors(now)
         # Only a leader can remove this agent from the voters. Without one, waiting is in vain.
-        is_in_vain = self.raft.leader is None and now >= self.led_at + 2 * ASK_S
+        is_in_vain = self.raft.leader is None and now >= self.leader_known_at + 2 * POLL_S
         return is_in_vain or self.me not in self.voters
 
     def receive(self, event: Event, now: float) -> list[Post]:
         out: list[Post] = []
         match event:
             case Letter():
-                out += self._read(event, now)
+                out += self._on_letter(event, now)
             case NoAnswer(address, is_certain=True):
                 self.search.note_empty(address)
             case NoAnswer(address):
                 self.search.note_silent(address)
             case Leave():
-                self._volunteers = False
-                self._ask_at = now
+                self._is_volunteer = False
+                self._poll_at = now
             case ForceLead() if self.raft.leader is None:
-                self._force_lead(now, is_operators_wish=True)
+                self._force_lead(now, is_ordered=True)
         self._found_if_due(now)
-        self._note_entry(now)
+        self._sync_with_raft(now)
         return out
 
     def write(self, record: JournalRecord, now: float) -> list[Post]:
         """Replicate the journal record, as `Raft.write` does. Only the leader may call this."""
         out = self._posts(self.raft.write(record, now))
-        self._note_entry(now)
+        self._sync_with_raft(now)
         return out
 
     def tick(self, now: float) -> list[Post]:
         out = self._posts(self.raft.tick(now))
-        self._note_entry(now)
-        if now < self._ask_at:
+        self._sync_with_raft(now)
+        if now < self._poll_at:
             return out
         self._found_if_due(now)
         if self._is_majority_dead(now):
-            self._force_lead(now, is_operators_wish=False)
-        self._note_entry(now)
-        out += self._look_after_council(now) if self.raft.leads else self._ask_around(now)
-        self._note_entry(now)
+            self._force_lead(now, is_ordered=False)
+        self._sync_with_raft(now)
+        out += self._do_leader_duties(now) if self.raft.leads else self._poll_for_leader(now)
+        self._sync_with_raft(now)
         return out
 
     def next_deadline(self) -> float:
-        return min(self.raft.next_deadline(), self._ask_at)
+        return min(self.raft.next_deadline(), self._poll_at)
 
-    def _note_entry(self, now: float) -> None:
+    def _sync_with_raft(self, now: float) -> None:
         """Update this council's fields from Raft's newest entry and its leader."""
         raft = self.raft
         if raft.entry.position > self._position:
             self._note_voters(raft.entry.position, raft.entry.voters, _phase_of(raft.entry))
         if raft.leader is not None:
-            self.led_at = now
+            self.leader_known_at = now
             self._is_dead.clear()
-        if raft.leads and self._led_in != raft.term:
-            self._led_in = raft.term
+        if raft.leads and self._last_led_term != raft.term:
+            self._last_led_term = raft.term
             self._attendance = Attendance([v for v in self.voters if v != self.me], now)
 
     def _note_voters(self, position: Position, voters: tuple[Peer, ...], phase: JobPhase) -> None:
         self._position = position
         self.voters = voters
         self.phase = phase
-        self._former = self._with_absent(self._former, tuple(voter.address for voter in voters))
+        self._voter_addresses = self._add_stable_addresses(
+            self._voter_addresses, tuple(voter.address for voter in voters)
+        )
 
     # ---- letters
 
-    def _read(self, letter: Letter, now: float) -> list[Post]:
+    def _on_letter(self, letter: Letter, now: float) -> list[Post]:
         sender = letter.sender
         body = letter.body
         if isinstance(body, NotHere):
@@ -237,34 +246,34 @@ class Council:
         if is_for_another:
             out.append(self._post(sender.address, "", NotHere(letter.to)))
         if isinstance(body, View):
-            return out + self._read_view(letter, body, now)
+            return out + self._on_view(letter, body, now)
         if is_for_another or letter.council != self.id:
-            self._hints[sender.address] = None
+            self._hinted_addresses[sender.address] = None
             return out
         self._attendance.heard(sender, now)
-        was_settled = self.raft.may_change_voters
+        could_change_voters = self.raft.may_change_voters
         out += self._posts(self.raft.receive(sender, body, now))
-        if self.raft.may_change_voters and not was_settled:
+        if self.raft.may_change_voters and not could_change_voters:
             # The next change of the voters need not wait for the next poll.
-            self._ask_at = now
+            self._poll_at = now
         return out
 
-    def _read_view(self, letter: Letter, view: View, now: float) -> list[Post]:
+    def _on_view(self, letter: Letter, view: View, now: float) -> list[Post]:
         sender = letter.sender
         if sender.id == self.me.id:
             # This agent has polled itself, under another of its addresses.
             self.search.note_silent(view.asked_at)
             return []
         if view.is_answer:
-            self._note_whose_answer(view)
+            self._track_other_jobs(view)
         if letter.council != self.id and self._gives_way_to(letter.council, view):
             # Take a new id: this agent's votes in its old council must not count if it returns.
             me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
             self._enter(letter.council, me, now)
-            self._ask_at = now
+            self._poll_at = now
         out: list[Post] = []
         if self.id and letter.council == self.id:
-            self._learn(sender, view, now)
+            self._merge_view(sender, view, now)
             self._attendance.heard(sender, now, view.volunteers)
             if view.is_answer:
                 out += self._change_voters(now, just_heard=sender)
@@ -274,7 +283,7 @@ class Council:
             out.append(self._post(sender.address, "", self._view(view.asked_at, is_answer=True)))
         return out
 
-    def _learn(self, sender: Peer, view: View, now: float) -> None:
+    def _merge_view(self, sender: Peer, view: View, now: float) -> None:
         """Take over what is newer in the View of another agent of this council."""
         self._note_endpoints(view)
         self.raft.see_term(view.term, now)
@@ -283,7 +292,7 @@ class Council:
         if view.leader == sender:
             self.raft.hear_leader(sender, view.term, now)
         elif view.leader is not None:
-            self._hints[view.leader.address] = None
+            self._hinted_addresses[view.leader.address] = None
         if sender in self.voters:
             self._is_dead.setdefault(sender.id, False)
 
@@ -292,7 +301,7 @@ class Council:
             if len(self._endpoints) < ENDPOINTS_MAX:
                 self._endpoints[endpoint] = None
 
-    def _note_whose_answer(self, view: View) -> None:
+    def _track_other_jobs(self, view: View) -> None:
         if self._is_of_this_job(view):
             self.other_jobs.pop(view.asked_at, None)
         else:
@@ -319,7 +328,8 @@ class Council:
         """Return whether this agent is to join `council`, and leave its own if it has one."""
         trains = view.phase is JobPhase.TRAINS
         has_leader = view.leader is not None
-        if council in ("", self._config.finished_with) or not (trains or has_leader):
+        is_alive = trains or has_leader
+        if council in ("", self._config.finished_with) or not is_alive:
             return False
         if not self._is_of_this_job(view):
             return False
@@ -328,9 +338,14 @@ class Council:
         if self.phase is not JobPhase.NEW or view.phase is JobPhase.ENDED:
             return False
         # Both councils make the same comparison, so one of them stays. Usually that is the older.
-        # The first item says whether the council's job trains. Ours does not, as its phase is NEW.
-        ours = (False, self.raft.leader is not None, self.raft.term, len(self.voters), self.id)
-        return (trains, has_leader, view.term, len(view.voters), council) > ours
+        ours = _Precedence(
+            trains=False,
+            has_leader=self.raft.leader is not None,
+            term=self.raft.term,
+            voters=len(self.voters),
+            council=self.id,
+        )
+        return _Precedence(trains, has_leader, view.term, len(view.voters), council) > ours
 
     def _view(self, asked_at: str, *, is_answer: bool = False) -> View:
         return View(
@@ -341,36 +356,38 @@ class Council:
             voters=self.voters,
             position=self._position,
             phase=self.phase,
-            volunteers=self._volunteers,
+            volunteers=self._is_volunteer,
             endpoints=tuple(self._endpoints),
             is_at_endpoint=self._config.is_at_endpoint,
         )
 
-    def _question(self, address: str, to: str = "") -> Post:
+    def _poll(self, address: str, to: str = "") -> Post:
         return self._post(address, to, self._view(address))
 
     def _post(self, address: str, to: str, body: RaftMessage | View | NotHere) -> Post:
         return Post(address, Letter(self.me, self.id, to, body))
 
-    def _posts(self, out: Out) -> list[Post]:
+    def _posts(self, out: Outgoing) -> list[Post]:
         return [self._post(peer.address, peer.id, message) for peer, message in out]
 
     # ---- without the lead
 
-    def _ask_around(self, now: float) -> list[Post]:
+    def _poll_for_leader(self, now: float) -> list[Post]:
         """Poll the leader. If it has missed a poll, ask everybody who may know a new leader."""
         leader = self.raft.leader
-        if leader is not None and now < self.raft.leader_heard_at + 1.5 * ASK_S:
-            self._ask_at = now + ASK_S
-            self._hints.clear()
-            return [self._question(leader.address, leader.id)]
-        self._ask_at = now + ASK_S / 2
+        if leader is not None and now < self.raft.leader_heard_at + 1.5 * POLL_S:
+            self._poll_at = now + POLL_S
+            self._hinted_addresses.clear()
+            return [self._poll(leader.address, leader.id)]
+        self._poll_at = now + POLL_S / 2
         # A letter to a voter names its id. If a new agent has that address now, it answers NotHere,
         # which proves the voter dead.
-        whom = dict.fromkeys((*self._contacts, *self._former, *self._hints), "")
-        whom.pop(self.me.address, None)
-        whom |= {voter.address: voter.id for voter in self.voters if voter != self.me}
-        return [self._question(address, to) for address, to in whom.items()]
+        id_by_address = dict.fromkeys(
+            (*self._contacts, *self._voter_addresses, *self._hinted_addresses), ""
+        )
+        id_by_address.pop(self.me.address, None)
+        id_by_address |= {voter.address: voter.id for voter in self.voters if voter != self.me}
+        return [self._poll(address, to) for address, to in id_by_address.items()]
 
     def _found_if_due(self, now: float) -> None:
         after_s = self._config.founds_after_s
@@ -378,7 +395,7 @@ class Council:
             return
         if self.search.allows_founding:
             self.id = self.me.id
-            self.raft.lead_alone(1, Entry(), now)
+            self.raft.lead_alone(term=1, entry=Entry(), now=now)
 
     def _is_majority_dead(self, now: float) -> bool:
         """Return whether this agent is to force the lead, since no election can ever succeed.
@@ -386,16 +403,17 @@ class Council:
         That needs an answer from every voter's address, and proof that half or more are dead.
         """
         after_s = self._config.founds_after_s
-        if after_s is None or not self._volunteers or not self.voters:
+        if after_s is None or not self._is_volunteer or not self.voters:
             return False
-        if now < self.led_at + FORCE_S + after_s:
+        if now < self.leader_known_at + FORCE_AFTER_S + after_s:
             return False
         others = [voter.id for voter in self.voters if voter != self.me]
         if not all(voter in self._is_dead for voter in others):
             return False
-        return 2 * sum(self._is_dead[voter] for voter in others) >= len(self.voters)
+        dead_count = sum(self._is_dead[voter] for voter in others)
+        return 2 * dead_count >= len(self.voters)
 
-    def _force_lead(self, now: float, *, is_operators_wish: bool) -> None:
+    def _force_lead(self, now: float, *, is_ordered: bool) -> None:
         """Become the only voter, in a term that every agent of the old council will follow.
 
         The dead voters may have committed a newer record than this agent's. Unless the operator
@@ -403,31 +421,35 @@ class Council:
         every group.
         """
         entry = self.raft.entry
-        has_record = is_operators_wish and self.me in self.voters
+        has_record = is_ordered and self.me in self.voters
         if not has_record:
             entry = Entry(is_record_lost=self.phase is JobPhase.TRAINS)
         # Former voters are invited too, since they may never have heard of this agent.
-        lost = tuple(address for address in self._former if address != self.me.address)
-        entry = msgspec.structs.replace(entry, absent=self._with_absent(entry.absent, lost))
+        lost = tuple(address for address in self._voter_addresses if address != self.me.address)
+        entry = msgspec.structs.replace(
+            entry, absent=self._add_stable_addresses(entry.absent, lost)
+        )
         # Two agents that force the lead at once must not get the same term.
         digest = hashlib.blake2b(self.me.id.encode(), digest_size=3).digest()
-        term = (self.raft.term // ERA + 1) * ERA + int.from_bytes(digest, "big")
+        next_era = self.raft.term // TERMS_PER_ERA + 1
+        term = next_era * TERMS_PER_ERA + int.from_bytes(digest, "big")
         self.id = self.id or self.me.id
         self.raft.lead_alone(term, entry, now)
 
     # ---- with the lead
 
-    def _look_after_council(self, now: float) -> list[Post]:
-        self._ask_at = now + ASK_S / 2
+    def _do_leader_duties(self, now: float) -> list[Post]:
+        self._poll_at = now + POLL_S / 2
         out = self._note_absent(now) + self._change_voters(now, just_heard=None)
-        if not self._volunteers:
+        if not self._is_volunteer:
             # This agent is leaving, so it hands the lead to a voter that stays.
             ready = [voter for voter in self._successors(now) if voter in self.voters]
-            out += self._posts(self.raft.hand_over(ready[0])) if ready else []
+            if ready:
+                out += self._posts(self.raft.hand_over(ready[0]))
         elif now >= self._invite_at and self.phase is not JobPhase.ENDED:
             self._invite_at = now + INVITE_S
             invited = dict.fromkeys((*self._endpoints, *self.raft.entry.absent))
-            out += [self._question(address) for address in invited if address != self.me.address]
+            out += [self._poll(address) for address in invited if address != self.me.address]
         return out
 
     def _note_absent(self, now: float) -> list[Post]:
@@ -435,20 +457,24 @@ class Council:
         before = self.raft.entry.absent
         lost = tuple(peer.address for peer in self._attendance.remove_gone(now))
         present = {peer.address for peer in (self.me, *self._attendance.answering(now))}
-        absent = tuple(each for each in self._with_absent(before, lost) if each not in present)
+        absent = tuple(
+            each for each in self._add_stable_addresses(before, lost) if each not in present
+        )
         return self._posts(self.raft.write_absent(absent, now)) if absent != before else []
 
-    def _with_absent(self, absent: tuple[str, ...], lost: tuple[str, ...]) -> tuple[str, ...]:
-        """Return `absent` plus those `lost` addresses that have the port of an endpoint.
+    def _add_stable_addresses(
+        self, known: tuple[str, ...], new: tuple[str, ...]
+    ) -> tuple[str, ...]:
+        """Return `known` plus those `new` addresses that have the port of an endpoint.
 
         A restarted agent listens on such a port again. Any other port may go to another process.
         """
         ports = {host_and_port(endpoint)[1] for endpoint in self._config.endpoints}
-        kept = [address for address in lost if host_and_port(address)[1] in ports]
-        return tuple(dict.fromkeys((*absent, *kept)))[-ABSENT_MAX:]
+        kept = [address for address in new if host_and_port(address)[1] in ports]
+        return tuple(dict.fromkeys((*known, *kept)))[-ABSENT_MAX:]
 
     def _successors(self, now: float) -> list[Peer]:
-        return self._attendance.volunteers(self.voters, now, is_hurried=True)
+        return self._attendance.volunteers(self.voters, now, drop_silent=True)
 
     def _change_voters(self, now: float, just_heard: Peer | None) -> list[Post]:
         """Make the next change of the voters, if one is due.
@@ -459,8 +485,8 @@ class Council:
         if not self.raft.may_change_voters:
             return []
         current = self.raft.entry.voters
-        if self._volunteers:
-            volunteers = self._attendance.volunteers(current, now, is_hurried=False)
+        if self._is_volunteer:
+            volunteers = self._attendance.volunteers(current, now, drop_silent=False)
             wanted = wanted_voters(self.me, volunteers)
         else:
             # This agent leaves, and needs one voter to hand over to.
@@ -470,10 +496,11 @@ class Council:
         voters = next_voters(current, wanted, {self.me, *self._attendance.answering(now)})
         if voters is None:
             return []
-        # A change removes one voter or appends one. So if it is no removal, `voters[-1]` is new.
-        if len(voters) < len(current) or voters[-1] == just_heard:
+        # A change removes one voter or appends one.
+        added = voters[-1] if len(voters) > len(current) else None
+        if added is None or added == just_heard:
             return self._posts(self.raft.change_voters(voters, now))
-        return [] if just_heard else [self._question(voters[-1].address, voters[-1].id)]
+        return [] if just_heard else [self._poll(added.address, added.id)]
 
 
 def _phase_of(entry: Entry) -> JobPhase:

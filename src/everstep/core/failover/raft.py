@@ -31,22 +31,22 @@ from everstep.core.failover.letters import (
 from everstep.core.messages import JournalRecord
 
 # The interval of a leader's heartbeats, and of a candidate's repeated requests for votes.
-BEAT_S = 0.2
+HEARTBEAT_S = 0.2
 # A voter that has heard its leader within this time refuses its vote to other candidates.
-LOYAL_S = 0.9
+LEADER_LEASE_S = 0.9
 # A leader that has been silent for this long counts as lost.
-SILENCE_S = 1.2
+ELECTION_TIMEOUT_S = 1.2
 # Each voter starts an election this much later than the previous one in the list of voters, so that
 # votes do not split.
 STAGGER_S = 0.15
 # A candidate that has not won within this time begins again.
 CAMPAIGN_S = 0.7
 # A leader resigns when it has not heard a majority for this long.
-ALONE_S = 4.0
+RESIGN_AFTER_S = 4.0
 # If a tick is this late, this process was paused, and the silence of others means nothing.
 LATE_S = 0.3
 
-Out = list[tuple[Peer, RaftMessage]]
+Outgoing = list[tuple[Peer, RaftMessage]]
 
 
 class Role(enum.Enum):
@@ -54,7 +54,7 @@ class Role(enum.Enum):
 
     FOLLOWER = enum.auto()
     # The agent asks whether it would be elected (pre-vote).
-    TRYING = enum.auto()
+    PRE_CANDIDATE = enum.auto()
     CANDIDATE = enum.auto()
     LEADER = enum.auto()
 
@@ -80,63 +80,63 @@ class Raft:
         self.leader_heard_at = now
         self._voted_for = ""
         # The next election begins at this time, unless a leader is heard before.
-        self._election_at = now + SILENCE_S
+        self._election_at = now + ELECTION_TIMEOUT_S
         # Whether the election was already postponed once, because a tick came late.
-        self._has_waited_longer = False
+        self._is_election_postponed = False
         # A leader or a candidate sends again at this time.
-        self._beat_at = now
+        self._resend_at = now
 
         # A candidate's request for votes, and the ids of the voters that have granted it.
-        self._question: AskVote | None = None
+        self._vote_request: AskVote | None = None
         self._granted: set[str] = set()
 
         # While this agent leads, a majority holds its entries up to this index.
         self.committed = 0
         self._progress: dict[str, Progress] = {}
         # The voters may change once the entry of this index is committed.
-        self._settled_at_index = 0
+        self._voters_change_index = 0
 
     @property
     def leads(self) -> bool:
         return self.role is Role.LEADER
 
-    def receive(self, sender: Peer, message: RaftMessage, now: float) -> Out:
+    def receive(self, sender: Peer, message: RaftMessage, now: float) -> Outgoing:
         match message:
             case AskVote():
-                return [(sender, self._answer(sender, message, now))]
+                return [(sender, self._on_ask_vote(sender, message, now))]
             case Vote():
-                return self._count(sender, message, now)
+                return self._on_vote(sender, message, now)
             case Append():
-                return [(sender, self._append(sender, message, now))]
+                return [(sender, self._on_append(sender, message, now))]
             case Appended():
-                self._note_progress(sender, message, now)
+                self._on_appended(sender, message, now)
                 return []
             case TakeLead(term):
                 is_wanted = term == self.term and self.me in self.entry.voters
-                return self._stand(now, is_handover=True) if is_wanted else []
+                return self._start_election(now, is_handover=True) if is_wanted else []
 
-    def tick(self, now: float) -> Out:
+    def tick(self, now: float) -> Outgoing:
         lateness = now - self.next_deadline()
         if lateness < 0:
             return []
         if self.leads:
-            return self._beat(now, lateness)
+            return self._heartbeat(now, lateness)
         # Only an agent that collects votes has a deadline before `_election_at`: to ask again.
         if now < self._election_at:
-            return self._ask_voters(now)
-        if lateness > LATE_S and not self._has_waited_longer:
+            return self._request_votes(now)
+        if lateness > LATE_S and not self._is_election_postponed:
             # This process was paused, so the leader's messages may still be waiting to be read.
-            self._has_waited_longer = True
-            self._election_at = now + 2 * BEAT_S
+            self._is_election_postponed = True
+            self._election_at = now + 2 * HEARTBEAT_S
             return []
-        return self._try(now)
+        return self._start_pre_vote(now)
 
     def next_deadline(self) -> float:
         if self.leads:
-            return self._beat_at
+            return self._resend_at
         if self.role is Role.FOLLOWER:
             return self._election_at
-        return min(self._beat_at, self._election_at)
+        return min(self._resend_at, self._election_at)
 
     # ---- following
 
@@ -145,7 +145,7 @@ class Raft:
         if term > self.term:
             self.term = term
             self._voted_for = ""
-            self._step_back(now)
+            self._become_follower(now)
 
     def hear_leader(self, leader: Peer, term: int, now: float) -> bool:
         """Follow a peer that leads in this term. Return False if the term is over."""
@@ -154,27 +154,28 @@ class Raft:
             return False
         assert not self.leads, f"{self.me} and {leader} both lead in term {term}"
         self.role = Role.FOLLOWER
-        self._question = None
+        self._vote_request = None
         self.leader = leader
         self.leader_heard_at = now
-        self._has_waited_longer = False
-        self._election_at = now + SILENCE_S + self._stagger_s()
+        self._is_election_postponed = False
+        self._election_at = now + ELECTION_TIMEOUT_S + self._stagger_s()
         return True
 
-    def _step_back(self, now: float) -> None:
+    def _become_follower(self, now: float) -> None:
         if self.role is not Role.FOLLOWER:
-            self._election_at = now + SILENCE_S + self._stagger_s()
+            self._election_at = now + ELECTION_TIMEOUT_S + self._stagger_s()
         self.role = Role.FOLLOWER
         self.leader = None
-        self._question = None
+        self._vote_request = None
 
-    def _append(self, sender: Peer, append: Append, now: float) -> Appended:
+    def _on_append(self, sender: Peer, append: Append, now: float) -> Appended:
         is_current = self.hear_leader(sender, append.term, now)
         entry = append.entry
         # A mere heartbeat has no entry. An entry's position is its (term, index).
         if is_current and entry is not None and entry.position > self.entry.position:
             self.entry = entry
-        return Appended(self.term, self.entry.index if self.entry.term == self.term else 0)
+        is_of_this_term = self.entry.term == self.term
+        return Appended(self.term, index=self.entry.index if is_of_this_term else 0)
 
     def _stagger_s(self) -> float:
         successors = [voter for voter in self.entry.voters if voter != self.leader]
@@ -182,77 +183,83 @@ class Raft:
 
     # ---- elections
 
-    def _answer(self, candidate: Peer, asked: AskVote, now: float) -> Vote:
-        if self._is_loyal(now) and not asked.is_handover:
+    def _on_ask_vote(self, candidate: Peer, asked: AskVote, now: float) -> Vote:
+        if self._has_live_leader(now) and not asked.is_handover:
             return Vote(term=self.term, asked=asked, is_granted=False)
         if asked.is_trial:
             would_grant = asked.term > self.term and self._is_up_to_date(asked)
             return Vote(term=self.term, asked=asked, is_granted=would_grant)
         self.see_term(asked.term, now)
         is_granted = (
-            asked.term == self.term and self._is_free_for(candidate) and self._is_up_to_date(asked)
+            asked.term == self.term and self._may_vote_for(candidate) and self._is_up_to_date(asked)
         )
         if is_granted:
             self._voted_for = candidate.id
-            self._step_back(now)
+            self._become_follower(now)
             self._election_at = now + CAMPAIGN_S + self._stagger_s()
         return Vote(term=self.term, asked=asked, is_granted=is_granted)
 
-    def _is_loyal(self, now: float) -> bool:
-        return self.leads or (self.leader is not None and now < self.leader_heard_at + LOYAL_S)
+    def _has_live_leader(self, now: float) -> bool:
+        return self.leads or (
+            self.leader is not None and now < self.leader_heard_at + LEADER_LEASE_S
+        )
 
     def _is_up_to_date(self, asked: AskVote) -> bool:
         return asked.newest >= self.entry.position
 
-    def _is_free_for(self, candidate: Peer) -> bool:
+    def _may_vote_for(self, candidate: Peer) -> bool:
         return self._voted_for in ("", candidate.id)
 
-    def _try(self, now: float) -> Out:
+    def _start_pre_vote(self, now: float) -> Outgoing:
         """Forget the leader, and begin a pre-vote: ask whether the voters would elect us."""
-        self._step_back(now)
+        self._become_follower(now)
         if self.me not in self.entry.voters:
-            self._election_at = now + SILENCE_S
+            self._election_at = now + ELECTION_TIMEOUT_S
             return []
-        self.role = Role.TRYING
-        return self._ask(
+        self.role = Role.PRE_CANDIDATE
+        return self._campaign(
             AskVote(term=self.term + 1, newest=self.entry.position, is_trial=True), now
         )
 
-    def _stand(self, now: float, *, is_handover: bool = False) -> Out:
+    def _start_election(self, now: float, *, is_handover: bool = False) -> Outgoing:
         """Begin the next term as a candidate."""
         self.see_term(self.term + 1, now)
         self._voted_for = self.me.id
         self.role = Role.CANDIDATE
-        question = AskVote(term=self.term, newest=self.entry.position, is_handover=is_handover)
-        return self._ask(question, now)
+        request = AskVote(term=self.term, newest=self.entry.position, is_handover=is_handover)
+        return self._campaign(request, now)
 
-    def _ask(self, question: AskVote, now: float) -> Out:
-        self._question = question
+    def _campaign(self, request: AskVote, now: float) -> Outgoing:
+        self._vote_request = request
         self._granted = set()
         self._election_at = now + CAMPAIGN_S + self._stagger_s()
-        own_vote = Vote(term=self.term, asked=question, is_granted=True)
-        return self._ask_voters(now) + self._count(self.me, own_vote, now)
+        own_vote = Vote(term=self.term, asked=request, is_granted=True)
+        return self._request_votes(now) + self._on_vote(self.me, own_vote, now)
 
-    def _ask_voters(self, now: float) -> Out:
-        assert self._question is not None
-        self._beat_at = now + BEAT_S
-        return [(voter, self._question) for voter in self._others if voter.id not in self._granted]
+    def _request_votes(self, now: float) -> Outgoing:
+        assert self._vote_request is not None
+        self._resend_at = now + HEARTBEAT_S
+        return [
+            (voter, self._vote_request)
+            for voter in self._other_voters
+            if voter.id not in self._granted
+        ]
 
-    def _count(self, voter: Peer, vote: Vote, now: float) -> Out:
+    def _on_vote(self, voter: Peer, vote: Vote, now: float) -> Outgoing:
         self.see_term(vote.term, now)
-        if vote.asked != self._question or not vote.is_granted:
+        if vote.asked != self._vote_request or not vote.is_granted:
             return []
         self._granted.add(voter.id)
         if sum(each.id in self._granted for each in self.entry.voters) < self._majority:
             return []
-        return self._stand(now) if vote.asked.is_trial else self._lead(now)
+        return self._start_election(now) if vote.asked.is_trial else self._become_leader(now)
 
     @property
     def _majority(self) -> int:
         return len(self.entry.voters) // 2 + 1
 
     @property
-    def _others(self) -> list[Peer]:
+    def _other_voters(self) -> list[Peer]:
         return [voter for voter in self.entry.voters if voter != self.me]
 
     # ---- leading
@@ -265,69 +272,69 @@ class Raft:
         self.see_term(term, now)
         self._voted_for = self.me.id
         self.entry = msgspec.structs.replace(entry, voters=(self.me,))
-        self._lead(now)
+        self._become_leader(now)
 
-    def _lead(self, now: float) -> Out:
+    def _become_leader(self, now: float) -> Outgoing:
         """Become the leader, and add an entry. Earlier terms' entries commit together with it."""
         self.role = Role.LEADER
         self.leader = self.me
-        self._question = None
+        self._vote_request = None
         self.committed = 0
-        self._progress = {voter.id: Progress(now) for voter in self._others}
-        self._settled_at_index = self.entry.index + 1
-        return self._add(self.entry, now)
+        self._progress = {voter.id: Progress(now) for voter in self._other_voters}
+        self._voters_change_index = self.entry.index + 1
+        return self._add_entry(self.entry, now)
 
-    def write(self, record: JournalRecord, now: float) -> Out:
+    def write(self, record: JournalRecord, now: float) -> Outgoing:
         """Add an entry with this record. It is durable when `committed` reaches its index."""
-        return self._add(
+        return self._add_entry(
             msgspec.structs.replace(self.entry, record=record, is_record_lost=False), now
         )
 
-    def write_absent(self, absent: tuple[str, ...], now: float) -> Out:
+    def write_absent(self, absent: tuple[str, ...], now: float) -> Outgoing:
         """Add an entry with the addresses of lost nodes, so that later leaders know them too."""
-        return self._add(msgspec.structs.replace(self.entry, absent=absent), now)
+        return self._add_entry(msgspec.structs.replace(self.entry, absent=absent), now)
 
     @property
     def may_change_voters(self) -> bool:
         """Whether the last change of voters and an entry of this leader's term are committed."""
-        return self.leads and self.committed >= self._settled_at_index
+        return self.leads and self.committed >= self._voters_change_index
 
-    def change_voters(self, voters: tuple[Peer, ...], now: float) -> Out:
+    def change_voters(self, voters: tuple[Peer, ...], now: float) -> Outgoing:
         """Add or remove one voter, so that any old and any new majority have a voter in common."""
         assert self.may_change_voters
         assert self.me in voters
         assert len(set(voters) ^ set(self.entry.voters)) == 1
         return self._set_voters(voters, now)
 
-    def _set_voters(self, voters: tuple[Peer, ...], now: float) -> Out:
+    def _set_voters(self, voters: tuple[Peer, ...], now: float) -> Outgoing:
         self._progress = {
             voter.id: self._progress.get(voter.id, Progress(now))
             for voter in voters
             if voter != self.me
         }
-        self._settled_at_index = self.entry.index + 1
-        return self._add(msgspec.structs.replace(self.entry, voters=voters), now)
+        self._voters_change_index = self.entry.index + 1
+        return self._add_entry(msgspec.structs.replace(self.entry, voters=voters), now)
 
-    def hand_over(self, successor: Peer) -> Out:
+    def hand_over(self, successor: Peer) -> Outgoing:
         """Ask a voter to take the lead, if it holds the newest entry."""
         is_ready = self._progress[successor.id].index == self.entry.index
         return [(successor, TakeLead(self.term))] if is_ready else []
 
-    def _add(self, entry: Entry, now: float) -> Out:
+    def _add_entry(self, entry: Entry, now: float) -> Outgoing:
         assert self.leads
         self.entry = msgspec.structs.replace(entry, term=self.term, index=self.entry.index + 1)
         self._commit()
         return self._send_entry(now)
 
-    def _send_entry(self, now: float) -> Out:
-        self._beat_at = now + BEAT_S
-        out: Out = []
-        for voter in self._others:
+    def _send_entry(self, now: float) -> Outgoing:
+        self._resend_at = now + HEARTBEAT_S
+        out: Outgoing = []
+        for voter in self._other_voters:
             has_it = self._progress[voter.id].index == self.entry.index
             out.append((voter, Append(self.term, None if has_it else self.entry)))
         return out
 
-    def _note_progress(self, voter: Peer, appended: Appended, now: float) -> None:
+    def _on_appended(self, voter: Peer, appended: Appended, now: float) -> None:
         self.see_term(appended.term, now)
         progress = self._progress.get(voter.id)
         if self.leads and appended.term == self.term and progress is not None:
@@ -340,14 +347,17 @@ class Raft:
         held_by_majority = sorted(held, reverse=True)[self._majority - 1]
         self.committed = max(self.committed, held_by_majority)
 
-    def _beat(self, now: float, lateness: float) -> Out:
+    def _heartbeat(self, now: float, lateness: float) -> Outgoing:
         """Send the leader's heartbeat to the voters, or resign if too few of them answer."""
         if lateness > LATE_S:
             # This process was paused. That time does not count as silence of the voters.
             for progress in self._progress.values():
                 progress.heard_at = min(now, progress.heard_at + lateness)
-        answering = sum(now < progress.heard_at + ALONE_S for progress in self._progress.values())
-        if 1 + answering < self._majority:
-            self._step_back(now)
+        answering = sum(
+            now < progress.heard_at + RESIGN_AFTER_S for progress in self._progress.values()
+        )
+        answering_with_us = answering + 1
+        if answering_with_us < self._majority:
+            self._become_follower(now)
             return []
         return self._send_entry(now)

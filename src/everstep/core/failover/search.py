@@ -13,27 +13,27 @@ class Search:
         """`remembered` is the subset of `addresses` where this node has seen the job's voters."""
         self._remembered = remembered
         # The addresses that have neither answered nor timed out yet.
-        self._open = set(addresses)
+        self._pending = set(addresses)
         # The addresses without a council: the agent there has none, or the connection was refused.
-        self._empty: set[str] = set()
+        self._without_council: set[str] = set()
 
     def note_empty(self, address: str) -> None:
-        self._open.discard(address)
-        self._empty.add(address)
+        self._pending.discard(address)
+        self._without_council.add(address)
 
     def note_silent(self, address: str) -> None:
-        self._open.discard(address)
-        self._empty.discard(address)
+        self._pending.discard(address)
+        self._without_council.discard(address)
 
     @property
     def silent_voters(self) -> list[str]:
         """The addresses of remembered voters that may still have a council."""
-        return [address for address in self._remembered if address not in self._empty]
+        return [address for address in self._remembered if address not in self._without_council]
 
     @property
     def is_complete(self) -> bool:
         """Whether every address has been tried."""
-        return not self._open
+        return not self._pending
 
     @property
     def allows_founding(self) -> bool:
@@ -42,4 +42,5 @@ class Search:
         A silent voter may still be in a council, but it may also be off for good. So founding is
         allowed if the nodes known to have no council, including this one, outnumber silent voters.
         """
-        return self.is_complete and len(self.silent_voters) < 1 + len(self._empty)
+        nodes_without_council = len(self._without_council) + 1
+        return self.is_complete and len(self.silent_voters) < nodes_without_council

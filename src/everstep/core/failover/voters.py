@@ -24,9 +24,10 @@ def wanted_voters(leader: Peer, volunteers: Sequence[Peer]) -> list[Peer]:
         host, _ = host_and_port(peer.address)
         first_of_host.setdefault(host, peer)
     # Agents on one machine fail together, so only one of them votes, unless all share one machine.
-    fit = list(first_of_host.values()) if len(first_of_host) > 1 else peers
-    count = min(len(fit), VOTERS_MAX)
-    return fit[: count if count % 2 else count - 1]
+    eligible = list(first_of_host.values()) if len(first_of_host) > 1 else peers
+    count = min(len(eligible), VOTERS_MAX)
+    odd_count = count if count % 2 else count - 1
+    return eligible[:odd_count]
 
 
 def next_voters(
@@ -43,6 +44,7 @@ def next_voters(
     removals = [tuple(voter for voter in voters if voter != gone) for gone in unwanted]
     additions = [(*voters, peer) for peer in wanted if peer not in voters]
     for changed in (*removals, *additions):
-        if 2 * sum(voter in answering for voter in changed) > len(changed):
+        has_majority = 2 * sum(voter in answering for voter in changed) > len(changed)
+        if has_majority:
             return changed
     return None

@@ -18,7 +18,7 @@ from everstep.core.rendezvous.node_messages import NodeSpec
 
 # A living node of the last round has this long to come back. Its workers may be cleaning up, and
 # it may pause after failures.
-RETURN_S = 60.0
+RETURN_TIMEOUT_S = 60.0
 
 
 class Verdict(enum.Enum):
@@ -32,74 +32,75 @@ class Verdict(enum.Enum):
 class Barrier:
     """Tracks which nodes have arrived and which are expected, and decides if they are enough.
 
-    Nodes that arrive while a round is complete are also put in `here`, and wait for the next round.
+    Nodes that come while a round is complete also count as arrived, and wait for the next round.
     """
 
     def __init__(self) -> None:
-        # These nodes wait, in the order in which they came. The dict serves as an ordered set.
-        self.here: dict[str, None] = {}
+        # These nodes wait, in the order in which they came.
+        self.arrived: dict[str, None] = {}
         # These are the living nodes of the last round, with their ranks.
-        self.previous: dict[str, int] = {}
-        # These nodes of `previous` have not come back yet.
+        self.previous_ranks: dict[str, int] = {}
+        # These nodes of `previous_ranks` have not come back yet.
         self.absent: dict[str, None] = {}
-        # When the join timeout ends, and when the last call ends.
+        # When the join timeout ends.
         self.fail_at: float | None = None
-        self.last_call_at: float | None = None
+        self.last_call_ends_at: float | None = None
 
-    def come(self, node_id: str) -> None:
-        self.here[node_id] = None
+    def arrive(self, node_id: str) -> None:
+        self.arrived[node_id] = None
         self.absent.pop(node_id, None)
 
-    def go(self, node_id: str) -> None:
+    def remove(self, node_id: str) -> None:
         """Forget a node that is dead, has left, or was refused."""
-        self.here.pop(node_id, None)
+        self.arrived.pop(node_id, None)
         self.absent.pop(node_id, None)
-        self.previous.pop(node_id, None)
+        self.previous_ranks.pop(node_id, None)
 
-    def reopen(self, previous: dict[str, int]) -> None:
-        """Expect the last round's living nodes back. `previous` maps their ids to their ranks."""
-        self.previous = dict(previous)
-        self.absent = {node_id: None for node_id in previous if node_id not in self.here}
+    def reopen(self, previous_ranks: dict[str, int]) -> None:
+        """Expect the last round's living nodes back."""
+        self.previous_ranks = dict(previous_ranks)
+        self.absent = {node_id: None for node_id in previous_ranks if node_id not in self.arrived}
         self._drop_deadlines()
 
-    def rest(self) -> None:
+    def stop_waiting(self) -> None:
         """Stop waiting for absent nodes, and drop the deadlines, since a round is complete."""
         self.absent.clear()
         self._drop_deadlines()
 
     def clear(self) -> tuple[str, ...]:
         """Remove all waiting nodes, since no round will take them, and return their ids."""
-        removed = tuple(self.here)
-        self.here.clear()
+        removed = tuple(self.arrived)
+        self.arrived.clear()
         self._drop_deadlines()
         return removed
 
     def verdict(self, spec: NodeSpec, now: float) -> Verdict:
         """Judge by the table at the top of this file, and set the deadline that applies."""
-        count = len(self.here)
+        count = len(self.arrived)
         if not count:
             self._drop_deadlines()
             return Verdict.WAIT
         if self.fail_at is None:
             self.fail_at = now + spec.join_timeout_s
         if count < spec.min_nodes:
-            self.last_call_at = None
+            self.last_call_ends_at = None
             return Verdict.FAIL if now >= self.fail_at else Verdict.WAIT
-        # These are the table's first two rows. `previous` is empty before the first round.
-        if not self.absent and (count >= spec.max_nodes or self.previous):
+        is_full = count >= spec.max_nodes
+        has_last_round = bool(self.previous_ranks)
+        if not self.absent and (is_full or has_last_round):
             return Verdict.COMPLETE
-        if self.last_call_at is None:
-            wait_s = max(spec.last_call_s, RETURN_S) if self.absent else spec.last_call_s
-            self.last_call_at = now + wait_s
-        return Verdict.COMPLETE if now >= self.last_call_at else Verdict.WAIT
+        if self.last_call_ends_at is None:
+            wait_s = max(spec.last_call_s, RETURN_TIMEOUT_S) if self.absent else spec.last_call_s
+            self.last_call_ends_at = now + wait_s
+        return Verdict.COMPLETE if now >= self.last_call_ends_at else Verdict.WAIT
 
     def next_deadline(self) -> float | None:
         """Return the time at which `verdict` will change unless a node arrives or leaves."""
-        return self.last_call_at if self.last_call_at is not None else self.fail_at
+        return self.last_call_ends_at if self.last_call_ends_at is not None else self.fail_at
 
     def _drop_deadlines(self) -> None:
         self.fail_at = None
-        self.last_call_at = None
+        self.last_call_ends_at = None
 
 
 def too_few(count: int, spec: NodeSpec) -> str:

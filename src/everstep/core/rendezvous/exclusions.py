@@ -17,7 +17,7 @@ EXCLUDED_MAX = 256
 LOST_KEPT_MAX = 4096
 HOUR_S = 3600.0
 # A machine that crashes loses its links one after another. Losses within this time count as one.
-AT_ONCE_S = 10.0
+SAME_LOSS_S = 10.0
 
 
 class _Loss(NamedTuple):
@@ -30,8 +30,7 @@ class Exclusions:
 
     def __init__(self) -> None:
         self._reasons: dict[str, str] = {}
-        # For each machine, the losses of its agents, by the nonce (a random id) of the process that
-        # was lost.
+        # For each machine, the losses of its agents, by the lost process's nonce (its random id).
         self._losses: dict[str, dict[str, _Loss]] = BoundedDict(LOST_KEPT_MAX)
         # This grows with every change of the list.
         self.version = 0
@@ -57,27 +56,27 @@ class Exclusions:
         self.version += 1
         return True
 
-    def lose(self, node: NodeSpec, why: str, now: float) -> None:
+    def note_loss(self, node: NodeSpec, why: str, now: float) -> None:
         """Count a failure against the node's machine, since the node vanished without leaving."""
-        losses = self._losses.get(node.excluded_as, {})
+        losses = self._losses.get(node.machine_name, {})
         recent = {nonce: loss for nonce, loss in losses.items() if now - loss.at < HOUR_S}
-        if all(now - loss.at > AT_ONCE_S for loss in recent.values()):
+        if all(now - loss.at > SAME_LOSS_S for loss in recent.values()):
             recent[node.nonce] = _Loss(now, why)
-        self._losses[node.excluded_as] = recent
+        self._losses[node.machine_name] = recent
 
-    def come(self, node: NodeSpec, now: float) -> str:
+    def note_connect(self, node: NodeSpec, now: float) -> str:
         """Note that a node connects. Return why its machine must be excluded now, or ""."""
-        losses = self._losses.get(node.excluded_as, {})
+        losses = self._losses.get(node.machine_name, {})
         # If the very process that was lost comes back, its machine had not failed.
         losses.pop(node.nonce, None)
         recent = [loss for loss in losses.values() if now - loss.at < HOUR_S]
         # A `failures_max` of 0 sets no limit.
         has_failed_too_often = 0 < node.failures_max <= len(recent)
-        if not has_failed_too_often or node.excluded_as in self._reasons:
+        if not has_failed_too_often or node.machine_name in self._reasons:
             return ""
         return f"{len(recent)} failures within an hour, the last: {recent[-1].why}"
 
-    def why(self, name: str) -> str:
+    def why_excluded(self, name: str) -> str:
         """Return the error text for an excluded machine's agent, or "" if it is not excluded."""
         if name not in self._reasons:
             return ""

@@ -74,7 +74,7 @@ class NodeMachine:
         # This is the last completed round that the node was in.
         self.last: RoundInfo | None = None
         # The round whose store the lighthouse has asked this node to open, until the store is open.
-        self.host: RendezvousRound | None = None
+        self.round_to_host: RendezvousRound | None = None
         # The group's workers were restarted this often after failures.
         self.restarts = 0
         self.health = NodeHealth.HEALTHY
@@ -89,9 +89,11 @@ class NodeMachine:
         # set before the first link opens.
         self.wish: SeatWish | None = None
 
-        # Resent on each new link: the running workers, the ended workers, and the excluded nodes.
-        self._workers: dict[str, None] = {}
-        self._ended: collections.deque[WorkerEnded] = collections.deque(maxlen=ENDED_KEPT_MAX)
+        # These are resent on each new link.
+        self._running_workers: dict[str, None] = {}
+        self._ended_workers: collections.deque[WorkerEnded] = collections.deque(
+            maxlen=ENDED_KEPT_MAX
+        )
         self._excluded: tuple[ExcludedNode, ...] = ()
         self._unsent: collections.deque[FromNode] = collections.deque(maxlen=REPORTS_KEPT_MAX)
 
@@ -100,16 +102,16 @@ class NodeMachine:
     def link_up(self) -> list[FromNode]:
         """Return the messages that must be sent first on a new link."""
         self.is_registered = False
-        out: list[FromNode] = [self._hello(), *self._ended]
-        if self._workers:
-            out.append(WorkersRunning(tuple(self._workers)))
+        out: list[FromNode] = [self._hello(), *self._ended_workers]
+        if self._running_workers:
+            out.append(WorkersRunning(tuple(self._running_workers)))
         if self.health is not NodeHealth.HEALTHY:
-            out += self.stand(self.health)
+            out += self.report_health(self.health)
         return out
 
     def link_down(self) -> None:
         self.is_registered = False
-        self.host = None
+        self.round_to_host = None
 
     def receive(self, message: ToNode) -> list[FromNode]:
         match message:
@@ -123,7 +125,7 @@ class NodeMachine:
                 self._excluded = nodes
             case HostStore(round_):
                 if self.stage is NodeStage.JOINING:
-                    self.host = round_
+                    self.round_to_host = round_
             case RoundComplete(info):
                 if self.stage is NodeStage.JOINING and info.round != self._last_round:
                     self._enter(info)
@@ -146,7 +148,7 @@ class NodeMachine:
                 self.closed = message
                 if self.stage is NodeStage.JOINING:
                     self.stage = NodeStage.IDLE
-                    self.host = None
+                    self.round_to_host = None
             case NodeRefused(code):
                 # After a TIMEOUT the node is still registered with the lighthouse.
                 if code is not NodeRefusal.TIMEOUT:
@@ -158,7 +160,7 @@ class NodeMachine:
     def _enter(self, info: RoundInfo) -> None:
         self.stage = NodeStage.MEMBER
         self.last = info
-        self.host = None
+        self.round_to_host = None
         self.waiting = 0
         self.dissolved = None
         self.restarts = max(self.restarts, info.restarts)
@@ -166,7 +168,7 @@ class NodeMachine:
 
     def _become_idle(self) -> None:
         self.stage = NodeStage.IDLE
-        self.host = None
+        self.round_to_host = None
         self.waiting = 0
 
     @property
@@ -190,14 +192,14 @@ class NodeMachine:
     # ---- the node's workers; core/lighthouse/agents.py is the other side
 
     def worker_started(self, worker: str) -> list[FromNode]:
-        self._workers[worker] = None
-        return [WorkersRunning(tuple(self._workers))]
+        self._running_workers[worker] = None
+        return [WorkersRunning(tuple(self._running_workers))]
 
     def worker_ended(self, report: WorkerEnded) -> list[FromNode]:
-        if report.worker not in self._workers:
+        if report.worker not in self._running_workers:
             return []
-        del self._workers[report.worker]
-        self._ended.append(report)
+        del self._running_workers[report.worker]
+        self._ended_workers.append(report)
         return [report]
 
     def report(self, report: Report) -> list[FromNode]:
@@ -239,7 +241,7 @@ class NodeMachine:
             return [self._hello()]
         return [JoinRound(self._last_round, self.restarts)]
 
-    def stand(self, health: NodeHealth) -> list[FromNode]:
+    def report_health(self, health: NodeHealth) -> list[FromNode]:
         """Report this node's health in its round. This does nothing once the round is over."""
         if self.stage is not NodeStage.MEMBER or self.last is None:
             return []
@@ -248,9 +250,9 @@ class NodeMachine:
 
     def hosted(self, round_: RendezvousRound, address: str) -> list[FromNode]:
         """Report that the store which the lighthouse has asked for is open."""
-        if self.host != round_:
+        if self.round_to_host != round_:
             return []
-        self.host = None
+        self.round_to_host = None
         return [StoreHosted(round_, address)]
 
     def leave(self, reason: str) -> list[FromNode]:

@@ -97,7 +97,7 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     launched: Launched | None = None
 
     @property
-    def excluded_as(self) -> str:
+    def machine_name(self) -> str:
         """The name under which this node's machine is excluded and admitted."""
         return self.machine or self.node_id
 
@@ -405,7 +405,7 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
 
 
 FromAgent = WorkersRunning | WorkerEnded | WorkersFailed | Vouched
-_OfRendezvous = (
+_RendezvousRequest = (
     NodeHello
     | JoinRound
     | NodeStands
@@ -414,7 +414,7 @@ _OfRendezvous = (
     | CloseRendezvous
     | NodeHeartbeat
 )
-FromNode = _OfRendezvous | ExcludeNode | RankReport | LogsShown | FromAgent
-_OfRounds = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
+FromNode = _RendezvousRequest | ExcludeNode | RankReport | LogsShown | FromAgent
+_RoundNews = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
 _ToAgent = VouchFor | Fence | ShowLogs | Incident | Order
-ToNode = NodeWelcome | _OfRounds | NodeRefused | NodesExcluded | _ToAgent
+ToNode = NodeWelcome | _RoundNews | NodeRefused | NodesExcluded | _ToAgent

@@ -30,12 +30,12 @@ def assign(nodes: "Sequence[NodeSpec]", previous: Mapping[str, int]) -> tuple[st
     `nodes` are in the order of their arrival, and the first one's settings are used. `previous`
     has the ranks of the round before.
     """
-    first = nodes[0]
-    if first.ranks is RankPolicy.INFRASTRUCTURE:
-        return tuple(_by_infrastructure(nodes)[: first.max_nodes])
-    if first.ranks is RankPolicy.TOPOLOGY:
-        return tuple(_by_domain(nodes, first.domain_size)[: first.max_nodes])
-    return _keeping_ranks([node.node_id for node in nodes], previous, first.max_nodes)
+    settings = nodes[0]
+    if settings.ranks is RankPolicy.INFRASTRUCTURE:
+        return tuple(_by_infrastructure(nodes)[: settings.max_nodes])
+    if settings.ranks is RankPolicy.TOPOLOGY:
+        return tuple(_by_domain(nodes, settings.domain_size)[: settings.max_nodes])
+    return _keeping_ranks([node.node_id for node in nodes], previous, settings.max_nodes)
 
 
 def _in_natural_order(names: Iterable[str]) -> list[str]:
@@ -47,11 +47,11 @@ def _by_infrastructure(nodes: "Sequence[NodeSpec]") -> list[str]:
     """Order the nodes by the scheduler's numbers. Nodes without a number come last."""
     numbers = {node.node_id: node.infrastructure_rank for node in nodes}
 
-    def place(node_id: str) -> float:
+    def sort_key(node_id: str) -> float:
         number = numbers[node_id]
         return math.inf if number is None else number
 
-    return sorted(_in_natural_order(numbers), key=place)
+    return sorted(_in_natural_order(numbers), key=sort_key)
 
 
 def _keeping_ranks(ids: list[str], previous: Mapping[str, int], nodes_max: int) -> tuple[str, ...]:
@@ -73,8 +73,8 @@ def _keeping_ranks(ids: list[str], previous: Mapping[str, int], nodes_max: int) 
             displaced.append(survivor)
 
     # Free ranks go first to the survivors whose old ranks no longer exist, and then to newcomers.
-    for_gaps = iter(displaced + _in_natural_order(newcomers))
-    return tuple(kept[rank] if rank in kept else next(for_gaps) for rank in range(size))
+    gap_fillers = iter(displaced + _in_natural_order(newcomers))
+    return tuple(kept[rank] if rank in kept else next(gap_fillers) for rank in range(size))
 
 
 def _by_domain(nodes: "Sequence[NodeSpec]", domain_size: int) -> list[str]:
@@ -89,9 +89,9 @@ def _by_domain(nodes: "Sequence[NodeSpec]", domain_size: int) -> list[str]:
     rest: list[str] = []
     for domain in _in_natural_order(domains):
         members = _in_natural_order(domains[domain])
-        count = len(members) // size * size
-        whole += members[:count]
-        rest += members[count:]
+        in_whole_domains = len(members) - len(members) % size
+        whole += members[:in_whole_domains]
+        rest += members[in_whole_domains:]
     return [*whole, *rest, *without_domain]
 
 
@@ -113,11 +113,11 @@ def worker_ranks(nodes: "Sequence[NodeSpec]") -> tuple[WorkerRanks, ...]:
     for node in nodes:
         role_sizes[node.role] = role_sizes.get(node.role, 0) + node.local_world_size
     world_size = sum(role_sizes.values())
-    shares = []
+    ranks = []
     base = 0
     role_bases = dict.fromkeys(role_sizes, 0)
     for node in nodes:
-        shares.append(WorkerRanks(base, world_size, role_bases[node.role], role_sizes[node.role]))
+        ranks.append(WorkerRanks(base, world_size, role_bases[node.role], role_sizes[node.role]))
         base += node.local_world_size
         role_bases[node.role] += node.local_world_size
-    return tuple(shares)
+    return tuple(ranks)

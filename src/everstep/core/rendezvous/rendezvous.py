@@ -113,15 +113,14 @@ class RendezvousMachine:
         self._config = config
         self._vacancies = vacancies if vacancies is not None else Vacancies()
         self._exclusions = exclusions if exclusions is not None else Exclusions()
-        self._exclusions_told = self._exclusions.version
+        self._announced_exclusions_version = self._exclusions.version
         self._roster = NodeRoster(config)
         self._rounds = Rounds(config, self._roster)
         # Only a world that was regrouped has seats.
         self._seats: Seats | None = None
-        # Maps each contender's nonce, the id of its process, to a time. If the node whose id it
-        # claims sends a message after that time, the node is certainly alive, and the contender is
-        # refused.
-        self._contenders: dict[str, float] = BoundedDict(CONTENDERS_MAX)
+        # For each contender's nonce (the id of its process): if the node whose id it claims is
+        # heard after this time, that node is certainly alive, and the contender is refused.
+        self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # The earliest deadline of any node, as `next_deadline` last computed it. A tick that comes
         # much later shows that this process was stopped.
         self._wake_at = math.inf
@@ -130,20 +129,19 @@ class RendezvousMachine:
         # waits for the other such nodes.
         self._return_window_ends_at = 0.0
         # The deadline for the nodes from before a restart. While it is set, no round is formed.
-        self._return_until: float | None = None
+        self._return_deadline: float | None = None
 
         # The message that nodes get while the rendezvous is closed. It is None while it is open.
         self._closed: RendezvousClosed | None = None
         # A closed rendezvous whose nodes have all gone opens again at this instant.
-        self._closed_until: float | None = None
+        self._reopen_at: float | None = None
         # The ids of the nodes that have left, or were lost, since the rendezvous closed.
         self._gone_after_close: set[str] = set()
 
     def start(self, now: float) -> list[Effect]:
         self._return_window_ends_at = now + self._config.return_timeout_s
-        # `is_return` says that the job ran before, so nodes of an earlier round may come back.
-        if self._config.is_return:
-            self._return_until = self._return_window_ends_at
+        if self._config.has_run_before:
+            self._return_deadline = self._return_window_ends_at
         return []
 
     def receive(self, event: RendezvousEvent, now: float) -> list[Effect]:
@@ -161,45 +159,45 @@ class RendezvousMachine:
                 out += self._seats.end(event.why, is_stopped=True)
         else:
             self._roster.link_closed(event.link, event.detail or "its link closed", now)
-        return out + self._tell_excluded() + self.tick(now)
+        return out + self._announce_exclusions() + self.tick(now)
 
     def tick(self, now: float) -> list[Effect]:
-        self._forgive_own_lateness(now)
+        self._extend_deadlines_if_paused(now)
         out: list[Effect] = []
         for lost in self._roster.detector.expire(now):
             if isinstance(lost, Suspicion):
-                out += self._lose(lost, now)
-        out += self._lose_late_host(now)
-        if self._return_until is not None and now >= self._return_until:
+                out += self._declare_dead(lost, now)
+        out += self._expire_host_deadline(now)
+        if self._return_deadline is not None and now >= self._return_deadline:
             out += self._stop_waiting_for_return()
-        if self._closed_until is not None and now >= self._closed_until:
+        if self._reopen_at is not None and now >= self._reopen_at:
             self._reopen()
         if self._may_change_rounds:
             out += self._rounds.form(now)
-            out += self._send_where_needed(now)
-        if self._return_until is None and self._seats is not None:
-            out += self._seats.give(now)
-        self._vacancies.tell_use(self._config.group, not self.is_idle)
-        return out + self._rounds.tell_waiting()
+            out += self._redirect_idle_node(now)
+        if self._return_deadline is None and self._seats is not None:
+            out += self._seats.assign(now)
+        self._vacancies.set_in_use(self._config.group, not self.is_idle)
+        return out + self._rounds.announce_waiting()
 
     def next_deadline(self) -> float | None:
-        for_nodes = [
+        node_deadlines = [
             self._roster.detector.next_deadline(),
-            self._rounds.host_until,
-            self._return_until,
+            self._rounds.host_deadline,
+            self._return_deadline,
         ]
-        self._wake_at = min((at for at in for_nodes if at is not None), default=math.inf)
-        deadlines = [*for_nodes, self._closed_until]
+        self._wake_at = min((at for at in node_deadlines if at is not None), default=math.inf)
+        deadlines = [*node_deadlines, self._reopen_at]
         if self._may_change_rounds:
             deadlines.append(self._rounds.next_forming_deadline())
-        if self._return_until is None and self._seats is not None:
+        if self._return_deadline is None and self._seats is not None:
             deadlines.append(self._seats.next_deadline())
         return min((at for at in deadlines if at is not None), default=None)
 
     @property
     def is_idle(self) -> bool:
         """Whether the rendezvous is open, has no node, and expects none back after a restart."""
-        return not self._roster.nodes and self._closed is None and self._return_until is None
+        return not self._roster.nodes and self._closed is None and self._return_deadline is None
 
     @property
     def is_seating(self) -> bool:
@@ -213,7 +211,7 @@ class RendezvousMachine:
         specs = [nodes[node_id].spec for node_id in named if node_id in nodes]
         return {
             **self._rounds.status(),
-            "machines": [spec.excluded_as for spec in specs],
+            "machines": [spec.machine_name for spec in specs],
             "restarts_max": max((spec.max_restarts for spec in specs), default=0),
             "nodes": len(nodes),
             "closed": self._closed.reason if self._closed is not None else None,
@@ -222,11 +220,11 @@ class RendezvousMachine:
     @property
     def _may_change_rounds(self) -> bool:
         """Whether the rendezvous is open, and waits for no nodes from before a restart."""
-        return self._return_until is None and self._closed is None
+        return self._return_deadline is None and self._closed is None
 
     # ---- deadlines
 
-    def _forgive_own_lateness(self, now: float) -> None:
+    def _extend_deadlines_if_paused(self, now: float) -> None:
         """Extend the nodes' deadlines if this process was stopped, and so could read no messages.
 
         The failure detector does the same for its own deadlines.
@@ -235,35 +233,35 @@ class RendezvousMachine:
         if lateness < LATENESS_MIN_S:
             return
         self._wake_at = math.inf
-        more_s = lateness + LATENESS_MIN_S
-        if self._rounds.host_until is not None:
-            self._rounds.host_until += more_s
-        if self._return_until is not None:
-            self._return_until += more_s
+        extension_s = lateness + LATENESS_MIN_S
+        if self._rounds.host_deadline is not None:
+            self._rounds.host_deadline += extension_s
+        if self._return_deadline is not None:
+            self._return_deadline += extension_s
 
-    def _lose_late_host(self, now: float) -> list[Effect]:
+    def _expire_host_deadline(self, now: float) -> list[Effect]:
         """Treat the node that is to host the round's store as dead if it opens none in time."""
-        host_until = self._rounds.host_until
-        if host_until is None or now < host_until or self._rounds.host is None:
+        host_deadline = self._rounds.host_deadline
+        if host_deadline is None or now < host_deadline or self._rounds.host is None:
             return []
         detail = f"it opened no store for the round within {self._config.host_timeout_s:g} s"
-        return self._lose(Suspicion(self._rounds.host, Cause.NO_READY, detail), now)
+        return self._declare_dead(Suspicion(self._rounds.host, Cause.NO_READY, detail), now)
 
     def _stop_waiting_for_return(self) -> list[Effect]:
-        self._return_until = None
+        self._return_deadline = None
         out: list[Effect] = []
-        if self._rounds.is_short:
+        if self._rounds.has_too_few_nodes:
             missing = self._rounds.size - len(self._rounds.ranks)
             why = f"{missing} nodes did not come back after a restart of the lighthouse"
             out += self._rounds.dissolve(why)
-        return out + self._judge_round("its nodes are back")
+        return out + self._check_round("its nodes are back")
 
     # ---- messages of nodes
 
     def _on_message(self, link: int, message: FromNode, now: float) -> list[Effect]:
         if isinstance(message, NodeHello):
             return self._on_hello(link, message, now)
-        node = self._roster.on(link)
+        node = self._roster.on_link(link)
         if node is None:
             # The node was refused, and has not read that yet.
             return []
@@ -271,17 +269,17 @@ class RendezvousMachine:
         self._roster.detector.heard(node_id, now)
         node.heard_at = now
         match message:
-            case JoinRound(known, restarts):
+            case JoinRound(last_round, restarts):
                 node.restarts = max(node.restarts, min(restarts, ROUNDS_MAX))
-                if why := self._exclusions.why(node.spec.excluded_as):
+                if why := self._exclusions.why_excluded(node.spec.machine_name):
                     refusal = _refusal(link, NodeRefusal.EXCLUDED, why)
                     return [refusal, *self._remove(node, "it is excluded", now)]
-                return self._join(node, known)
+                return self._join(node, last_round)
             case ExcludeNode(reason):
-                return self._exclude(node.spec.excluded_as, reason)
+                return self._exclude(node.spec.machine_name, reason)
             case NodeStands(round_, health) if self._rounds.is_in(node_id, round_):
                 node.health = health
-                return self._judge_round(f"node {node_id} is {health.value}")
+                return self._check_round(f"node {node_id} is {health.value}")
             case StoreHosted(round_, address):
                 return self._rounds.hosted(node, round_, address)
             case LeaveRendezvous(reason):
@@ -294,13 +292,13 @@ class RendezvousMachine:
 
     def _on_leave(self, node: Node, reason: str, now: float) -> list[Effect]:
         out = self._remove(node, f"it left: {reason}" if reason else "it left", now)
-        if self._exclusions.why(node.spec.excluded_as):
+        if self._exclusions.why_excluded(node.spec.machine_name):
             # An excluded node will not be back, so another node may take its place at once. A
-            # vacancy is filled only when it is old enough, so this one is dated infinitely early.
-            self._vacancies.tell(self._config.group, self._rounds.lacking(), -math.inf)
+            # vacancy is filled only when it is old enough, so this one is backdated.
+            self._vacancies.set_lacking(self._config.group, self._rounds.lacking(), now=-math.inf)
         elif not self._roster.nodes:
             # The last node has left on purpose, so nobody is to take its place.
-            self._rounds.wanted = 0
+            self._rounds.min_nodes_wanted = 0
         return out
 
     def _on_close(self, node_id: str, close: CloseRendezvous) -> list[Effect]:
@@ -312,11 +310,11 @@ class RendezvousMachine:
         return self._close(RendezvousClosed(f"node {node_id}: {reason}", exit_code=close.exit_code))
 
     def _join(
-        self, node: Node, known: RendezvousRound | None, rank: int | None = None
+        self, node: Node, last_round: RendezvousRound | None, rank: int | None = None
     ) -> list[Effect]:
         if self._closed is not None:
-            return [self._tell_closed(node)]
-        return self._rounds.join(node, known, rank)
+            return [self._send_closed(node)]
+        return self._rounds.join(node, last_round, rank)
 
     # ---- a node connects
 
@@ -326,19 +324,19 @@ class RendezvousMachine:
         # A node that is to be a group of its own sends a `wish`, with its seat if it holds one.
         wants_seat = hello.wish is not None and hello.wish.seat is None
         out = self._update_exclusions(hello, now)
-        why_excluded = self._exclusions.why(spec.excluded_as)
+        why_excluded = self._exclusions.why_excluded(spec.machine_name)
         if why_excluded and (hello.is_joining or wants_seat):
             return [*out, _refusal(link, NodeRefusal.EXCLUDED, why_excluded)]
 
         old = self._roster.nodes.get(spec.node_id)
         if old is not None and old.spec.nonce != spec.nonce:
             if old.link is not None and old.link != link:
-                return out + self._contend(old, link, hello, now)
+                return out + self._answer_contender(old, link, hello, now)
             superseded = Suspicion(spec.node_id, Cause.SUPERSEDED, "a new process has its node_id")
-            out += self._lose(superseded, now)
+            out += self._declare_dead(superseded, now)
 
-        if flaw := self._roster.flaw(hello):
-            return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, flaw)]
+        if why_invalid := self._roster.why_invalid(hello):
+            return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, why_invalid)]
         if wants_seat and self._closed is None and self._rounds.stage is Stage.COMPLETE:
             return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, _WORLD_RUNS)]
         return out + self._welcome(link, hello, now)
@@ -353,11 +351,11 @@ class RendezvousMachine:
         if self._is_from_before_restart(hello):
             for excluded in hello.excluded:
                 self._exclusions.add(excluded.machine, excluded.reason)
-        if why := self._exclusions.come(hello.node, now):
-            return self._exclude(hello.node.excluded_as, why)
+        if why := self._exclusions.note_connect(hello.node, now):
+            return self._exclude(hello.node.machine_name, why)
         return []
 
-    def _contend(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:
+    def _answer_contender(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Answer a process that claims the node_id of a connected one.
 
         This closes the new process's link, so that it keeps reconnecting. If the old process times
@@ -366,9 +364,9 @@ class RendezvousMachine:
         """
         node_id = hello.node.node_id
         nonce = hello.node.nonce
-        if nonce not in self._contenders:
-            self._contenders[nonce] = now + self._config.heartbeat_interval_s
-        if old.heard_at < self._contenders[nonce]:
+        if nonce not in self._proof_of_life_after:
+            self._proof_of_life_after[nonce] = now + self._config.heartbeat_interval_s
+        if old.heard_at < self._proof_of_life_after[nonce]:
             why = f"node id {node_id} is connected from another process; checking that it lives"
             return [Close(link, why)]
         why = (
@@ -390,14 +388,14 @@ class RendezvousMachine:
             out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
         if self._is_from_before_restart(hello) and now < self._return_window_ends_at:
             # This lighthouse has lost its memory, so other nodes will come back, too.
-            self._return_until = self._return_window_ends_at
+            self._return_deadline = self._return_window_ends_at
         if hello.wish is None:
-            return out + self._go_on(node, hello, now)
+            return out + self._restore_node(node, hello, now)
         out += self._regroup()
         assert self._seats is not None
         return out + self._seats.come(spec, hello.wish)
 
-    def _go_on(self, node: Node, hello: NodeHello, now: float) -> list[Effect]:
+    def _restore_node(self, node: Node, hello: NodeHello, now: float) -> list[Effect]:
         """Continue from where this node was when its link or the lighthouse failed."""
         if self._begins_new_run(hello):
             self._reopen()
@@ -405,30 +403,29 @@ class RendezvousMachine:
         if hello.is_closed:
             out += self._close(_CLOSED_BEFORE)
         elif self._closed is not None and not hello.is_joining:
-            out.append(self._tell_closed(node))
+            out.append(self._send_closed(node))
 
-        # This is the last complete round that the node was in. `hello.is_member` says that the node
-        # believes that it is still in that round.
-        last = hello.last
-        if last is not None:
-            self._rounds.heard_of(last.round)
-            is_returning = self._return_until is not None
-            if hello.is_member and self._rounds.is_in(node.spec.node_id, last.round):
-                out += self._rounds.retell_waiting(node)
-            elif hello.is_member:
-                out += self._rounds.take_up(node, last, is_returning)
-            elif is_returning:
-                self._rounds.remember(node, last)
+        last_round = hello.last
+        if last_round is not None:
+            self._rounds.note_round_number(last_round.round)
+            awaits_returns = self._return_deadline is not None
+            claims_membership = hello.is_member
+            if claims_membership and self._rounds.is_in(node.spec.node_id, last_round.round):
+                out += self._rounds.resend_waiting(node)
+            elif claims_membership:
+                out += self._rounds.rejoin(node, last_round, awaits_returns)
+            elif awaits_returns:
+                self._rounds.remember_rank(node, last_round)
 
-        if hello.is_joining and last is not None:
-            out += self._join(node, last.round, last.rank)
+        if hello.is_joining and last_round is not None:
+            out += self._join(node, last_round.round, last_round.rank)
         elif hello.is_joining:
             out += self._join(node, None)
 
-        if self._return_until is not None and self._rounds.are_all_back:
-            self._return_until = None
+        if self._return_deadline is not None and self._rounds.are_all_back:
+            self._return_deadline = None
             self._return_window_ends_at = now
-        return out + self._judge_round("its nodes are back")
+        return out + self._check_round("its nodes are back")
 
     def _begins_new_run(self, hello: NodeHello) -> bool:
         """Return whether this hello begins a new run, for which a closed rendezvous opens again.
@@ -441,12 +438,12 @@ class RendezvousMachine:
 
     # ---- a node goes
 
-    def _lose(self, lost: Suspicion[str], now: float) -> list[Effect]:
+    def _declare_dead(self, lost: Suspicion[str], now: float) -> list[Effect]:
         """Treat a node as dead. If it was only silent, it learns of this when it reconnects."""
         node = self._roster.nodes.get(lost.member)
         if node is None:
             return []
-        self._exclusions.lose(node.spec, f"its agent was lost, {lost.detail}", now)
+        self._exclusions.note_loss(node.spec, f"its agent was lost, {lost.detail}", now)
         out: list[Effect] = []
         is_in_round = self._rounds.stage is Stage.COMPLETE and lost.member in self._rounds.ranks
         # A node whose link has closed has gone by itself, so it is not reported as evicted.
@@ -469,8 +466,8 @@ class RendezvousMachine:
         out: list[Effect] = [
             Log("node gone", {"group": self._config.group, "node": node_id, "why": why})
         ]
-        out += self._rounds.gone(node_id, why, now)
-        out += self._judge_round(f"node {node_id} is gone: {why}")
+        out += self._rounds.remove(node_id, why, now)
+        out += self._check_round(f"node {node_id} is gone: {why}")
         if self._seats is not None and self._seats.has(node_id):
             self._seats.go(node_id)
             if not self._roster.nodes:
@@ -478,28 +475,28 @@ class RendezvousMachine:
                 self._reopen()
         if self._closed is not None:
             self._gone_after_close.add(node_id)
-            if not self._roster.nodes and self._closed_until is None:
-                self._closed_until = now + self._config.closed_kept_s
+            if not self._roster.nodes and self._reopen_at is None:
+                self._reopen_at = now + self._config.closed_kept_s
         return out
 
-    def _send_where_needed(self, now: float) -> list[Effect]:
+    def _redirect_idle_node(self, now: float) -> list[Effect]:
         """Send a node that gets into no round here to a group that lacks a node."""
         group = self._config.group
         node = self._rounds.idle_node()
-        self._vacancies.tell(group, self._rounds.lacking(), now)
+        self._vacancies.set_lacking(group, self._rounds.lacking(), now)
         if node is None or node.link is None:
             return []
         if not self._rounds.lacking():
             # This group does not need the node, so it may also go to a group that nobody uses yet.
             self._vacancies.open_unused(node.spec.groups_to_choose_from, node.spec.min_nodes, now)
-        needed_in = self._vacancies.take(group, node.spec.last_call_s, now)
+        needed_in = self._vacancies.claim(group, node.spec.last_call_s, now)
         if needed_in is None:
             return []
         # An agent of release 0.2.0 takes the group's name from `detail`.
         refusal = NodeRefused(NodeRefusal.NEEDED_ELSEWHERE, detail=needed_in, needed_in=needed_in)
         out: list[Effect] = [SendToNodes(refusal, (node.link,))]
         out += self._remove(node, f"group {needed_in} lacks a node", now)
-        self._vacancies.tell(group, self._rounds.lacking(), now)
+        self._vacancies.set_lacking(group, self._rounds.lacking(), now)
         return out
 
     def _exclude(self, name: str, reason: str) -> list[Effect]:
@@ -514,24 +511,24 @@ class RendezvousMachine:
         )
         return [Publish(event)]
 
-    def _tell_excluded(self) -> list[Effect]:
+    def _announce_exclusions(self) -> list[Effect]:
         """Send the list of excluded machines to all nodes, if it has changed."""
-        if self._exclusions_told == self._exclusions.version:
+        if self._announced_exclusions_version == self._exclusions.version:
             return []
-        self._exclusions_told = self._exclusions.version
+        self._announced_exclusions_version = self._exclusions.version
         links = self._roster.links(self._roster.nodes)
         return [SendToNodes(NodesExcluded(self._exclusions.nodes), links)] if links else []
 
     # ---- closing
 
-    def _judge_round(self, why: str) -> list[Effect]:
+    def _check_round(self, why: str) -> list[Effect]:
         """Dissolve a round that has too few nodes, and close the rendezvous if all have finished.
 
         `why` says what has changed.
         """
         if not self._may_change_rounds:
             return []
-        out = self._rounds.dissolve_if_short(why)
+        out = self._rounds.dissolve_if_too_few(why)
         if self._rounds.is_finished:
             out += self._close(_FINISHED)
         return out
@@ -541,12 +538,12 @@ class RendezvousMachine:
             return []
         self._closed = closed
         # A closed rendezvous lacks no nodes. With a count of 0, the time does not matter.
-        self._vacancies.tell(self._config.group, 0, 0.0)
+        self._vacancies.set_lacking(self._config.group, lacking=0, now=0.0)
         return self._rounds.close(closed)
 
     def _regroup(self) -> list[Effect]:
         """Close the world as regrouped, even if it is closed already, and set up the seats."""
-        self._closed_until = None
+        self._reopen_at = None
         if self._seats is not None:
             return []
         self._seats = self._make_seats()
@@ -556,13 +553,13 @@ class RendezvousMachine:
     def _make_seats(self) -> Seats:
         return Seats(self._roster)
 
-    def _tell_closed(self, node: Node) -> Effect:
+    def _send_closed(self, node: Node) -> Effect:
         assert self._closed is not None
         return SendToNodes(self._closed, self._roster.links([node.spec.node_id]))
 
     def _reopen(self) -> None:
         self._closed = None
-        self._closed_until = None
+        self._reopen_at = None
         self._rounds.is_closed = False
         self._gone_after_close.clear()
         self._seats = None

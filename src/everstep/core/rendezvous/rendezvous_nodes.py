@@ -36,7 +36,7 @@ class RendezvousConfig(msgspec.Struct, frozen=True, kw_only=True):
     # An id of this instance of the rendezvous. It changes when the lighthouse restarts.
     life: str
     # The job ran before this instance was created, so nodes of an earlier round may come back.
-    is_return: bool = False
+    has_run_before: bool = False
     heartbeat_interval_s: float = 1.0
     heartbeat_timeout_s: float = 6.0
     # A node whose link has closed has this long to connect again.
@@ -88,7 +88,7 @@ class NodeRoster:
         self.detector.watch(spec.node_id, now)
         return node
 
-    def on(self, link: int) -> Node | None:
+    def on_link(self, link: int) -> Node | None:
         """Return the node that is registered on this link, if there is one."""
         node_id = self._by_link.get(link)
         return self.nodes[node_id] if node_id is not None else None
@@ -104,8 +104,7 @@ class NodeRoster:
         if node.link is not None:
             self._by_link.pop(node.link, None)
         self.detector.forget(node_id)
-        # For a node without an infrastructure rank, 0 is only a placeholder. The entry is deleted
-        # only if it names this node.
+        # The entry is deleted only if it names this node, so 0 is a harmless placeholder for None.
         number = node.spec.infrastructure_rank or 0
         if self._by_infrastructure_rank.get(number) == node_id:
             del self._by_infrastructure_rank[number]
@@ -116,23 +115,23 @@ class NodeRoster:
         links = (self.nodes[node_id].link for node_id in node_ids if node_id in self.nodes)
         return tuple(link for link in links if link is not None)
 
-    def flaw(self, hello: NodeHello) -> str:
+    def why_invalid(self, hello: NodeHello) -> str:
         """Return why a new node's settings are invalid or conflict with the others', or ""."""
         if len(self.nodes) >= NODES_MAX:
             return f"{NODES_MAX} nodes are here, the limit"
         return (
-            _names_or_sizes_flaw(hello.node)
-            or _last_round_flaw(hello.last)
-            or _limits_flaw(hello)
-            or self._infrastructure_rank_flaw(hello.node)
+            _names_or_sizes_error(hello.node)
+            or _last_round_error(hello.last)
+            or _limits_error(hello)
+            or self._infrastructure_rank_error(hello.node)
             or self._disagreement(hello.node)
         )
 
-    def _infrastructure_rank_flaw(self, spec: NodeSpec) -> str:
+    def _infrastructure_rank_error(self, spec: NodeSpec) -> str:
         if spec.ranks is not RankPolicy.INFRASTRUCTURE:
             return ""
         number = spec.infrastructure_rank
-        instead = "use ranks=previous, which lets nodes wait as spares"
+        remedy = "use ranks=previous, which lets nodes wait as spares"
         if number is None:
             return (
                 "ranks=infrastructure, but neither SLURM_PROCID nor GROUP_RANK is set: set one on "
@@ -141,13 +140,13 @@ class NodeRoster:
         if not 0 <= number < spec.max_nodes:
             return (
                 f"ranks=infrastructure refuses spares: this node has number {number} and at most "
-                f"{spec.max_nodes} take part, so no rank would be left for it; {instead}"
+                f"{spec.max_nodes} take part, so no rank would be left for it; {remedy}"
             )
         holder = self.nodes.get(self._by_infrastructure_rank.get(number, ""))
         if holder is not None and holder.spec.node_id != spec.node_id and holder.link is not None:
             return (
                 f"ranks=infrastructure refuses spares: nodes {holder.spec.node_id} and "
-                f"{spec.node_id} both have number {number} (SLURM_PROCID or GROUP_RANK); {instead}"
+                f"{spec.node_id} both have number {number} (SLURM_PROCID or GROUP_RANK); {remedy}"
             )
         return ""
 
@@ -158,17 +157,17 @@ class NodeRoster:
         if other is None:
             return ""
         for name in _SHARED_SETTINGS:
-            own = getattr(spec, name)
-            theirs = getattr(other, name)
-            if own != theirs:
+            value_here = getattr(spec, name)
+            value_elsewhere = getattr(other, name)
+            if value_here != value_elsewhere:
                 return (
-                    f"{name} is {_as_typed(own)} here and {_as_typed(theirs)} on the other nodes: "
-                    "start all of them alike"
+                    f"{name} is {_as_typed(value_here)} here and {_as_typed(value_elsewhere)} on "
+                    "the other nodes: start all of them alike"
                 )
         return ""
 
 
-def _names_or_sizes_flaw(spec: NodeSpec) -> str:
+def _names_or_sizes_error(spec: NodeSpec) -> str:
     if not 0 < len(spec.node_id) <= REPLICA_ID_CHARS_MAX or not spec.node_id.isprintable():
         return (
             f"node_id {spec.node_id[:40]!r} must have 1 to {REPLICA_ID_CHARS_MAX} printable "
@@ -189,7 +188,7 @@ def _names_or_sizes_flaw(spec: NodeSpec) -> str:
     return ""
 
 
-def _last_round_flaw(last: RoundInfo | None) -> str:
+def _last_round_error(last: RoundInfo | None) -> str:
     """Return what is invalid in a node's report of the last round that it was in, or ""."""
     if last is None:
         return ""
@@ -203,7 +202,7 @@ def _last_round_flaw(last: RoundInfo | None) -> str:
     return ""
 
 
-def _limits_flaw(hello: NodeHello) -> str:
+def _limits_error(hello: NodeHello) -> str:
     spec = hello.node
     for name in ("join_timeout_s", "last_call_s"):
         value = getattr(spec, name)

@@ -13,9 +13,6 @@ At most one round is HOSTING or COMPLETE. Nodes that arrive later wait for the n
 After a restart of the lighthouse, the nodes report which round they are in. That round is then
 *restored*: it is COMPLETE at once, and gains its nodes one by one as they come back. A round's
 `life` tells in which run of the lighthouse it was formed.
-
-This module does no I/O. Its methods return *effects*, such as messages to send, which the caller
-carries out. A node's *link* is the number of its connection, or None while it has none.
 """
 
 import enum
@@ -65,14 +62,12 @@ class Rounds:
     def __init__(self, config: RendezvousConfig, roster: NodeRoster) -> None:
         self._config = config
         self._roster = roster
-        # In the barrier, `here` has the nodes that wait for a round. `previous` has the last
-        # round's living nodes with their ranks, and `absent` those of them that are not back yet.
         self._barrier = Barrier()
         self.stage = Stage.FORMING
         # The rendezvous is closed, so there is no next round.
         self.is_closed = False
         # The nodes' latest `min_nodes`. It is kept even when all nodes are lost.
-        self.wanted = 0
+        self.min_nodes_wanted = 0
 
         # These describe the round that is HOSTING or COMPLETE.
         self.round: RendezvousRound | None = None
@@ -80,46 +75,47 @@ class Rounds:
         self.ranks: dict[str, int] = {}
         self.size = 0
         # Rank 0 must have opened the store by this instant.
-        self.host_until: float | None = None
+        self.host_deadline: float | None = None
         self._store_address = ""
         self._workers_by_rank: dict[int, WorkerRanks | None] = {}
         self._restarts = 0
         # The count in the last NodesWaiting that was sent to the round's nodes.
-        self._told_waiting = 0
+        self._announced_waiting = 0
 
         # The highest round number seen so far.
         self._highest_number = 0
         # The rounds up to this number are over for certain.
-        self._over_up_to = 0
+        self._highest_ended_number = 0
 
-        # These describe the newest round from before a restart of the lighthouse.
-        self._former_number = 0
-        self._former_size = 0
+        # The newest round from before a restart of the lighthouse.
+        self._pre_restart_number = 0
+        self._pre_restart_size = 0
         # The ranks of the restored round whose nodes have come back.
         self._restored_ranks: set[int] = set()
 
     # ---- forming a round
 
     def join(
-        self, node: Node, known: RendezvousRound | None, rank: int | None = None
+        self, node: Node, last_round: RendezvousRound | None, rank: int | None = None
     ) -> list[Effect]:
-        """Handle a node's request for the next round. `known` and `rank` describe its last one."""
+        """Handle a node's request for the next round. It had `rank` in `last_round`."""
         node_id = node.spec.node_id
-        if known is not None:
-            self._over_up_to = max(self._over_up_to, known.n)
-            if self.stage is Stage.COMPLETE and known == self.round:
-                self._barrier.come(node_id)
+        if last_round is not None:
+            self._highest_ended_number = max(self._highest_ended_number, last_round.n)
+            if self.stage is Stage.COMPLETE and last_round == self.round:
+                self._barrier.arrive(node_id)
                 # A restored round may not have this node yet. Add it, so that it keeps its rank.
                 if rank is not None and rank not in self._restored_ranks:
                     self.ranks.setdefault(node_id, rank)
                 return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)
         if node_id not in self.ranks:
-            self._barrier.come(node_id)
+            self._barrier.arrive(node_id)
             return []
         # The node is in the round already. Repeat the message that was lost with its old link.
         if self.stage is Stage.COMPLETE:
-            return self._send(node, self._complete_for(node_id))
-        if self.ranks[node_id] == 0:
+            return self._send(node, self._completion_message(node_id))
+        is_host = self.ranks[node_id] == 0
+        if is_host:
             return self._ask_for_store()
         return []
 
@@ -130,7 +126,7 @@ class Rounds:
         if not self._roster.nodes:
             self._barrier.clear()
             return []
-        match self._barrier.verdict(self._spec, now):
+        match self._barrier.verdict(self._shared_spec, now):
             case Verdict.COMPLETE:
                 return self._choose(now)
             case Verdict.FAIL:
@@ -142,23 +138,23 @@ class Rounds:
         return self._barrier.next_deadline() if self.stage is Stage.FORMING else None
 
     def _choose(self, now: float) -> list[Effect]:
-        specs = [self._roster.nodes[node_id].spec for node_id in self._barrier.here]
-        chosen = assign(specs, self._barrier.previous)
+        specs = [self._roster.nodes[node_id].spec for node_id in self._barrier.arrived]
+        chosen = assign(specs, self._barrier.previous_ranks)
         self._highest_number += 1
         self.stage = Stage.HOSTING
         self.round = RendezvousRound(self._highest_number, self._config.life)
         self.ranks = {node_id: rank for rank, node_id in enumerate(chosen)}
         self.size = len(chosen)
-        self.host_until = now + self._config.host_timeout_s
+        self.host_deadline = now + self._config.host_timeout_s
         return self._ask_for_store()
 
     def _fail(self) -> list[Effect]:
-        here = self._barrier.clear()
-        why = too_few(len(here), self._spec)
+        arrived = self._barrier.clear()
+        why = too_few(len(arrived), self._shared_spec)
         refused = NodeRefused(NodeRefusal.TIMEOUT, why)
         return [
             self._event(EventKind.RENDEZVOUS_FAILED, why),
-            SendToNodes(refused, self._roster.links(here)),
+            SendToNodes(refused, self._roster.links(arrived)),
         ]
 
     @property
@@ -184,23 +180,22 @@ class Rounds:
             return [Close(node.link or 0, f"an address of {len(address)} characters for its store")]
         self.stage = Stage.COMPLETE
         self._store_address = address
-        self.host_until = None
+        self.host_deadline = None
         in_rank_order = [self._roster.nodes[node_id] for node_id in self.ranks]
         shares = worker_ranks([chosen.spec for chosen in in_rank_order])
         self._workers_by_rank = dict(enumerate(shares))
         self._restarts = max(chosen.restarts for chosen in in_rank_order)
         for chosen in in_rank_order:
             chosen.health = NodeHealth.HEALTHY
-            self._barrier.here.pop(chosen.spec.node_id)
-        # Stop waiting for absent nodes, and drop the barrier's deadlines.
-        self._barrier.rest()
-        self._told_waiting = 0
+            self._barrier.arrived.pop(chosen.spec.node_id)
+        self._barrier.stop_waiting()
+        self._announced_waiting = 0
         out = [self._event(EventKind.RENDEZVOUS_COMPLETED, f"store at {address}")]
         for chosen in in_rank_order:
-            out += self._send(chosen, self._complete_for(chosen.spec.node_id))
+            out += self._send(chosen, self._completion_message(chosen.spec.node_id))
         return out
 
-    def _complete_for(self, node_id: str) -> RoundComplete:
+    def _completion_message(self, node_id: str) -> RoundComplete:
         assert self.round is not None
         rank = self.ranks[node_id]
         workers = self._workers_by_rank.get(rank)
@@ -209,44 +204,48 @@ class Rounds:
 
     # ---- nodes that wait
 
-    def tell_waiting(self) -> list[Effect]:
+    def announce_waiting(self) -> list[Effect]:
         """Notify the round's nodes when the first new node waits, and when none is left."""
-        count = self._waiting()
-        if (count > 0) == (self._told_waiting > 0):
+        count = self._waiting_count()
+        is_anybody_waiting = count > 0
+        was_anybody_waiting = self._announced_waiting > 0
+        if is_anybody_waiting == was_anybody_waiting:
             return []
-        self._told_waiting = count
+        self._announced_waiting = count
         return [SendToNodes(NodesWaiting(count), self._roster.links(self.ranks))]
 
-    def retell_waiting(self, node: Node) -> list[Effect]:
+    def resend_waiting(self, node: Node) -> list[Effect]:
         """Tell a node of the round again that others wait, since it has a new link."""
-        if not self._told_waiting:
+        if not self._announced_waiting:
             return []
-        return self._send(node, NodesWaiting(self._told_waiting))
+        return self._send(node, NodesWaiting(self._announced_waiting))
 
-    def _waiting(self) -> int:
+    def _waiting_count(self) -> int:
         """Return how many of the waiting nodes the next round has room for. The rest are spares."""
         if self.stage is not Stage.COMPLETE:
-            # Report no change, so that `tell_waiting` sends nothing until a round is complete.
-            return self._told_waiting
-        room = max(0, self._spec.max_nodes - self.size)
-        return min(len(self._barrier.here), room)
+            # Report no change, so that `announce_waiting` sends nothing until a round is complete.
+            return self._announced_waiting
+        room = max(0, self._shared_spec.max_nodes - self.size)
+        return min(len(self._barrier.arrived), room)
 
     def lacking(self) -> int:
         """Return how many more nodes the next round needs, beyond those here or expected back."""
         if self._roster.nodes:
-            self.wanted = self._spec.min_nodes
+            self.min_nodes_wanted = self._shared_spec.min_nodes
         if self.stage is not Stage.FORMING:
             return 0
-        return max(0, self.wanted - len(self._barrier.here) - len(self._barrier.absent))
+        return max(
+            0, self.min_nodes_wanted - len(self._barrier.arrived) - len(self._barrier.absent)
+        )
 
     def idle_node(self) -> Node | None:
         """Return the newest waiting node, if it gets no round here and may go to another group."""
-        if not self._barrier.here:
+        if not self._barrier.arrived:
             return None
-        is_spare = self.stage is Stage.COMPLETE and not self._waiting()
+        is_spare = self.stage is Stage.COMPLETE and not self._waiting_count()
         if not is_spare and not self.lacking():
             return None
-        node = self._roster.nodes[next(reversed(self._barrier.here))]
+        node = self._roster.nodes[next(reversed(self._barrier.arrived))]
         return node if node.spec.any_group and node.link is not None else None
 
     # ---- a complete round
@@ -255,7 +254,7 @@ class Rounds:
         return self.stage is Stage.COMPLETE and round_ == self.round and node_id in self.ranks
 
     @property
-    def is_short(self) -> bool:
+    def has_too_few_nodes(self) -> bool:
         """Whether the round is COMPLETE, but has too few nodes to go on.
 
         It needs `min_healthy` healthy nodes or, if that is 0, all of its nodes.
@@ -271,7 +270,7 @@ class Rounds:
     @property
     def is_finished(self) -> bool:
         """Whether every healthy node of the round has finished its work."""
-        if self.stage is not Stage.COMPLETE or self.is_short:
+        if self.stage is not Stage.COMPLETE or self.has_too_few_nodes:
             return False
         healths = self._healths()
         return NodeHealth.FINISHED in healths and NodeHealth.HEALTHY not in healths
@@ -280,21 +279,22 @@ class Rounds:
         return [self._roster.nodes[node_id].health for node_id in self.ranks]
 
     def _min_healthy(self) -> int:
-        return self._spec.min_healthy if self._roster.nodes else 0
+        return self._shared_spec.min_healthy if self._roster.nodes else 0
 
     # ---- ending a round
 
-    def gone(self, node_id: str, why: str, now: float) -> list[Effect]:
+    def remove(self, node_id: str, why: str, now: float) -> list[Effect]:
         """Go on without a node that is dead or has left."""
-        self._barrier.go(node_id)
-        if self.ranks.pop(node_id, None) is None:
+        self._barrier.remove(node_id)
+        was_in_round = self.ranks.pop(node_id, None) is not None
+        if not was_in_round:
             return []
         reason = f"node {node_id} is gone: {why}"
         if self.stage is not Stage.COMPLETE:
             self._end()
             # The remaining nodes have already waited for latecomers (the *last call*), so do not
             # make them wait again.
-            self._barrier.last_call_at = now
+            self._barrier.last_call_ends_at = now
             return [Log("round not completed", {"group": self._config.group, "why": reason})]
         if self.is_closed:
             # There is no next round, so the other nodes end whenever they like.
@@ -302,13 +302,13 @@ class Rounds:
                 self._end()
             return []
         if self._min_healthy():
-            # `dissolve_if_short` decides, by how many nodes are left.
+            # `dissolve_if_too_few` decides, by how many nodes are left.
             return []
         return self.dissolve(reason)
 
-    def dissolve_if_short(self, why: str) -> list[Effect]:
+    def dissolve_if_too_few(self, why: str) -> list[Effect]:
         """Dissolve the round if it has too few nodes to go on. `why` says what has changed."""
-        if self.is_closed or not self.ranks or not self.is_short:
+        if self.is_closed or not self.ranks or not self.has_too_few_nodes:
             return []
         return self.dissolve(why)
 
@@ -328,20 +328,20 @@ class Rounds:
 
     def _end(self) -> None:
         assert self.round is not None
-        self._over_up_to = max(self._over_up_to, self.round.n)
+        self._highest_ended_number = max(self._highest_ended_number, self.round.n)
         self.stage = Stage.FORMING
         self.round = None
-        self.host_until = None
+        self.host_deadline = None
         self.ranks = {}
 
     def close(self, closed: RendezvousClosed) -> list[Effect]:
         """Tell all nodes that there is no next round. A complete round runs to its end."""
         self.is_closed = True
-        is_full = self.stage is Stage.COMPLETE and self.size >= self._spec.max_nodes
+        is_full = self.stage is Stage.COMPLETE and self.size >= self._shared_spec.max_nodes
         out = [self._event(EventKind.RENDEZVOUS_CLOSED, closed.reason, closed.exit_code)]
         if self.stage is Stage.HOSTING:
             self._end()
-        waiting = self._barrier.here
+        waiting = self._barrier.arrived
         others = [node_id for node_id in self._roster.nodes if node_id not in waiting]
         # If the round had no room for them, the waiting nodes are told that they were spares.
         for_waiting = msgspec.structs.replace(closed, was_spare=is_full)
@@ -352,28 +352,28 @@ class Rounds:
 
     # ---- after a restart of the lighthouse
 
-    def heard_of(self, round_: RendezvousRound) -> None:
+    def note_round_number(self, round_: RendezvousRound) -> None:
         """Note the number of a round, so that numbers grow also when the lighthouse restarts."""
         self._highest_number = max(self._highest_number, round_.n)
 
-    def take_up(self, node: Node, last: RoundInfo, is_returning: bool) -> list[Effect]:
+    def rejoin(self, node: Node, last: RoundInfo, awaits_returns: bool) -> list[Effect]:
         """Put a node back into the round that it claims to be in, or tell it that the round ended.
 
-        `is_returning` says that the lighthouse still waits for the nodes from before its restart.
+        With `awaits_returns`, the lighthouse still waits for the nodes from before its restart.
         """
         out: list[Effect] = []
-        is_from_before = last.round.life != self._config.life
-        if is_returning and is_from_before and last.round.n > self._over_up_to:
+        is_from_before_restart = last.round.life != self._config.life
+        if awaits_returns and is_from_before_restart and last.round.n > self._highest_ended_number:
             out += self._restore(last)
-        self.heard_of(last.round)
-        if not is_returning or not self._has_place_for(last):
-            if is_returning:
-                self.remember(node, last)
+        self.note_round_number(last.round)
+        if not awaits_returns or not self._has_place_for(last):
+            if awaits_returns:
+                self.remember_rank(node, last)
             return out + self._send(node, RoundDissolved(last.round, _WENT_ON_WITHOUT))
         self.ranks[node.spec.node_id] = last.rank
         self._workers_by_rank[last.rank] = last.workers
         self._restored_ranks.add(last.rank)
-        if not self.is_short:
+        if not self.has_too_few_nodes:
             fields: dict[str, object] = {
                 "group": self._config.group,
                 "round": str(self.round),
@@ -383,7 +383,7 @@ class Rounds:
         return out
 
     def _restore(self, last: RoundInfo) -> list[Effect]:
-        """Make `last` the COMPLETE round. It starts empty, and `take_up` adds its nodes.
+        """Make `last` the COMPLETE round. It starts empty, and `rejoin` adds its nodes.
 
         Nothing changes if a round is HOSTING, or if the complete round is at least as new.
         """
@@ -398,38 +398,37 @@ class Rounds:
             self._store_address = last.store
             self._workers_by_rank.clear()
             self._restarts = last.restarts
-            self._told_waiting = 0
-            self._former_number = last.round.n
-            self._former_size = last.size
+            self._announced_waiting = 0
+            self._pre_restart_number = last.round.n
+            self._pre_restart_size = last.size
             self._restored_ranks.clear()
         return out
 
     def _has_place_for(self, last: RoundInfo) -> bool:
         """Return whether the node's round is the current one, and its rank is still free."""
-        stands = self.stage is Stage.COMPLETE and self.round == last.round
+        is_current = self.stage is Stage.COMPLETE and self.round == last.round
         is_free = 0 <= last.rank < self.size and last.rank not in self._restored_ranks
-        return stands and self.size == last.size and is_free
+        return is_current and self.size == last.size and is_free
 
-    def remember(self, node: Node, last: RoundInfo) -> None:
+    def remember_rank(self, node: Node, last: RoundInfo) -> None:
         """Note a node's rank in an ended round from before the restart, so that it can keep it."""
         if self.stage is not Stage.FORMING or last.round.life == self._config.life:
             return
-        if last.round.n > self._former_number:
+        if last.round.n > self._pre_restart_number:
             # This node knows a newer round, so forget the ranks that were noted for an older one.
             self._barrier.reopen({})
-            self._former_number = last.round.n
-            self._former_size = last.size
-        if last.round.n == self._former_number:
-            self._barrier.previous[node.spec.node_id] = last.rank
-            if node.spec.node_id not in self._barrier.here:
-                # `absent` is a dict that serves as a set, so this adds the node to it.
+            self._pre_restart_number = last.round.n
+            self._pre_restart_size = last.size
+        if last.round.n == self._pre_restart_number:
+            self._barrier.previous_ranks[node.spec.node_id] = last.rank
+            if node.spec.node_id not in self._barrier.arrived:
                 self._barrier.absent[node.spec.node_id] = None
 
     @property
     def are_all_back(self) -> bool:
         """Whether all nodes of the last round before the lighthouse's restart have reconnected."""
-        back = self.ranks if self.stage is Stage.COMPLETE else self._barrier.previous
-        return self._former_size > 0 and len(back) == self._former_size
+        back = self.ranks if self.stage is Stage.COMPLETE else self._barrier.previous_ranks
+        return self._pre_restart_size > 0 and len(back) == self._pre_restart_size
 
     # ---- what nodes and people are told
 
@@ -438,14 +437,14 @@ class Rounds:
             "stage": self.stage.value,
             "round": str(self.round) if self.round is not None else None,
             "size": self.size if self.round is not None else 0,
-            "here": len(self._barrier.here),
+            "here": len(self._barrier.arrived),
             "ranks": dict(itertools.islice(self.ranks.items(), NAMES_MAX)),
             "store": self._store_address if self.stage is Stage.COMPLETE else "",
         }
 
     @property
-    def _spec(self) -> NodeSpec:
-        """The first node's settings. NodeRoster.flaw checks those on which all must agree."""
+    def _shared_spec(self) -> NodeSpec:
+        """The first node's settings. The roster checks those on which all must agree."""
         return next(iter(self._roster.nodes.values())).spec
 
     def _send(self, node: Node, message: ToNode) -> list[Effect]:

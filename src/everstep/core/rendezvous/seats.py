@@ -31,10 +31,10 @@ class Seats:
         self._barrier = Barrier()
         # For each node that has a seat or waits for one: the number that it prefers, if any.
         self._preferred: dict[str, int | None] = {}
-        self._number_of: dict[str, int] = {}
+        self._seat_of: dict[str, int] = {}
         self._taken: set[int] = set()
         # The job has begun with this many groups. It is 0 until the job begins.
-        self._groups = 0
+        self._initial_groups = 0
         # The message that every node gets once the training is complete, or the job is stopped.
         self._end: RendezvousClosed | None = None
 
@@ -48,16 +48,16 @@ class Seats:
         self._preferred[node_id] = wish.preferred
         if self._end is not None:
             return [SendToNodes(self._end, self._roster.links([node_id]))]
-        if node_id in self._number_of:
-            return [self._seat(node_id, self._number_of[node_id])]
+        if node_id in self._seat_of:
+            return [self._assign_seat(node_id, self._seat_of[node_id])]
         # `wish.seat` is the seat that the node believes it holds. It also tells a restarted
         # lighthouse that the job has begun, and with how many groups.
         if wish.seat is not None:
-            self._groups = self._groups or wish.seat.groups
+            self._initial_groups = self._initial_groups or wish.seat.groups
             if self._is_free(wish.seat.number, spec):
-                self._barrier.go(node_id)
-                return [self._seat(node_id, wish.seat.number)]
-        self._barrier.come(node_id)
+                self._barrier.remove(node_id)
+                return [self._assign_seat(node_id, wish.seat.number)]
+        self._barrier.arrive(node_id)
         if wish.seat is None:
             return []
         # Tell the node that its seat is lost, or it would claim it again from the next lighthouse.
@@ -65,10 +65,10 @@ class Seats:
 
     def go(self, node_id: str) -> None:
         """Free the seat of a node that is dead or has left."""
-        self._barrier.go(node_id)
+        self._barrier.remove(node_id)
         self._preferred.pop(node_id, None)
-        if node_id in self._number_of:
-            self._taken.remove(self._number_of.pop(node_id))
+        if node_id in self._seat_of:
+            self._taken.remove(self._seat_of.pop(node_id))
 
     def end(self, why: str, *, is_stopped: bool = False) -> list[Effect]:
         """Tell all nodes that the job is over, so that none starts a group any more.
@@ -76,55 +76,56 @@ class Seats:
         The training is complete, unless `is_stopped` says that an operator has ended it.
         """
         self._end = self._end or RendezvousClosed(why, was_spare=True, is_stopped=is_stopped)
-        links = self._roster.links([*self._number_of, *self._barrier.clear()])
+        links = self._roster.links([*self._seat_of, *self._barrier.clear()])
         return [SendToNodes(self._end, links)]
 
-    def give(self, now: float) -> list[Effect]:
+    def assign(self, now: float) -> list[Effect]:
         """Give free seats to the nodes that wait, once the job has enough nodes to begin."""
-        # `here` holds the waiting nodes, and `rest` cancels the barrier's deadlines.
-        if not self._barrier.here:
-            self._barrier.rest()
+        if not self._barrier.arrived:
+            self._barrier.stop_waiting()
             return []
         # The node that has waited longest provides `min_nodes`, `max_nodes` and the timeouts.
-        spec = self._roster.nodes[next(iter(self._barrier.here))].spec
-        if not self._groups:
+        spec = self._roster.nodes[next(iter(self._barrier.arrived))].spec
+        if not self._initial_groups:
             verdict = self._barrier.verdict(spec, now)
             if verdict is Verdict.WAIT:
                 return []
             if verdict is Verdict.FAIL:
-                here = self._barrier.clear()
-                refusal = NodeRefused(NodeRefusal.TIMEOUT, too_few(len(here), spec))
-                return [SendToNodes(refusal, self._roster.links(here))]
-            self._groups = min(len(self._barrier.here), spec.max_nodes)
-        self._barrier.rest()
+                arrived = self._barrier.clear()
+                refusal = NodeRefused(NodeRefusal.TIMEOUT, too_few(len(arrived), spec))
+                return [SendToNodes(refusal, self._roster.links(arrived))]
+            self._initial_groups = min(len(self._barrier.arrived), spec.max_nodes)
+        self._barrier.stop_waiting()
         if len(self._taken) >= spec.max_nodes:
             return []
-        return self._give_preferred(spec) + self._give_lowest(spec)
+        return self._assign_preferred(spec) + self._assign_lowest(spec)
 
     def next_deadline(self) -> float | None:
-        return None if self._groups else self._barrier.next_deadline()
+        return None if self._initial_groups else self._barrier.next_deadline()
 
-    def _give_preferred(self, spec: NodeSpec) -> list[Effect]:
+    def _assign_preferred(self, spec: NodeSpec) -> list[Effect]:
         out: list[Effect] = []
-        for node_id in list(self._barrier.here):
+        for node_id in list(self._barrier.arrived):
             number = self._preferred[node_id]
             if number is not None and self._is_free(number, spec):
-                self._barrier.go(node_id)
-                out.append(self._seat(node_id, number))
+                self._barrier.remove(node_id)
+                out.append(self._assign_seat(node_id, number))
         return out
 
-    def _give_lowest(self, spec: NodeSpec) -> list[Effect]:
+    def _assign_lowest(self, spec: NodeSpec) -> list[Effect]:
         out: list[Effect] = []
         free = (number for number in range(spec.max_nodes) if self._is_free(number, spec))
-        for node_id, number in zip(list(self._barrier.here), free, strict=False):
-            self._barrier.go(node_id)
-            out.append(self._seat(node_id, number))
+        for node_id, number in zip(list(self._barrier.arrived), free, strict=False):
+            self._barrier.remove(node_id)
+            out.append(self._assign_seat(node_id, number))
         return out
 
     def _is_free(self, number: int, spec: NodeSpec) -> bool:
         return 0 <= number < spec.max_nodes and number not in self._taken
 
-    def _seat(self, node_id: str, number: int) -> Effect:
-        self._number_of[node_id] = number
+    def _assign_seat(self, node_id: str, number: int) -> Effect:
+        self._seat_of[node_id] = number
         self._taken.add(number)
-        return SendToNodes(Seated(Seat(number, self._groups)), self._roster.links([node_id]))
+        return SendToNodes(
+            Seated(Seat(number, self._initial_groups)), self._roster.links([node_id])
+        )

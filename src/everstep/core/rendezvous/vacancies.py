@@ -17,11 +17,11 @@ class Vacancies:
     """
 
     def __init__(self) -> None:
-        self._of_group: dict[str, _Vacancy] = {}
+        self._by_group: dict[str, _Vacancy] = {}
         # These groups have nodes, wait for their return, or are closed.
         self._in_use: set[str] = set()
 
-    def tell_use(self, group: str, is_in_use: bool) -> None:
+    def set_in_use(self, group: str, is_in_use: bool) -> None:
         if is_in_use:
             self._in_use.add(group)
         else:
@@ -30,37 +30,37 @@ class Vacancies:
     def open_unused(self, groups: int, nodes: int, now: float) -> None:
         """Record a vacancy of `nodes` nodes for each unused group numbered below `groups`."""
         for name in map(str, range(min(groups, NODES_MAX))):
-            if name not in self._in_use and name not in self._of_group:
-                self._of_group[name] = _Vacancy(nodes, now)
+            if name not in self._in_use and name not in self._by_group:
+                self._by_group[name] = _Vacancy(nodes, now)
 
-    def tell(self, group: str, lacking: int, now: float) -> None:
+    def set_lacking(self, group: str, lacking: int, now: float) -> None:
         """Note how many nodes a group lacks. The vacancy's age restarts if that number changes."""
-        known = self._of_group.get(group)
+        known = self._by_group.get(group)
         if not lacking:
-            self._of_group.pop(group, None)
+            self._by_group.pop(group, None)
         elif known is None or known.lacking != lacking:
-            self._of_group[group] = _Vacancy(lacking, now)
+            self._by_group[group] = _Vacancy(lacking, now)
 
-    def take(self, group: str, after_s: float, now: float) -> str | None:
+    def claim(self, group: str, min_age_s: float, now: float) -> str | None:
         """Return the group to which a node waiting in `group` should move, or None if it stays.
 
         The node belongs in the group that lacks the fewest nodes, which may be its own. Names
-        break a tie. A vacancy counts only once it is `after_s` old, so that the node that was
+        break a tie. A vacancy counts only once it is `min_age_s` old, so that the node that was
         started for that group has time to arrive.
         """
         candidates = [
             (vacancy.lacking, name)
-            for name, vacancy in self._of_group.items()
-            if now >= vacancy.since + after_s
+            for name, vacancy in self._by_group.items()
+            if now >= vacancy.since + min_age_s
         ]
         if not candidates:
             return None
         lacking, best = min(candidates)
-        own = self._of_group.get(group)
+        home = self._by_group.get(group)
         # A group that lacks no node comes after every other.
-        to_beat = (own.lacking, group) if own is not None else (NODES_MAX, "")
-        if (lacking, best) >= to_beat:
+        home_priority = (home.lacking, group) if home is not None else (NODES_MAX, "")
+        if (lacking, best) >= home_priority:
             return None
-        # A node is now on its way to `best`, so no other node is sent there for another `after_s`.
-        self._of_group[best] = _Vacancy(lacking, now)
+        # A node is now on its way to `best`, so no other is sent there for another `min_age_s`.
+        self._by_group[best] = _Vacancy(lacking, now)
         return best

@@ -39,4 +39,5 @@ def restart_command(job_id: str, group: str) -> Advice:
     # group's name looks like an option, and so has to follow `--`.
     if group.startswith("-"):
         return f"{everstep_command('restart', job=job_id)} ", f" {shell_command('--', group)}"
-    return f"{everstep_command('restart', *filter(None, [group]), job=job_id)} ", ""
+    arguments = [group] if group else []
+    return f"{everstep_command('restart', *arguments, job=job_id)} ", ""

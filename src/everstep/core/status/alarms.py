@@ -6,7 +6,6 @@ handed out, so a receiver gets each alarm once, however many agents ask for it. 
 no answer raises the alarm LIGHTHOUSE_GONE by itself.
 
 All alarms are derived from the job's summary (summary.py), and all times are Unix times from it.
-*Goodput* is the fraction of wall time that goes into training.
 """
 
 import collections
@@ -22,13 +21,14 @@ from everstep.core.types import BoundedDict
 
 HOUR_S = 3600.0
 # A job that stands still, or a failed group that nobody restarts, is reported after this time.
-STANDS_S = 60.0
+STANDSTILL_S = 60.0
 # A job that starts, validates, compiles or uploads is reported only after this long without a step.
-BUSY_S = 1800.0
+BUSY_STANDSTILL_S = 1800.0
 # Goodput and speed are sampled every SAMPLE_S. They are judged over the last hour, as soon as the
-# samples span JUDGED_S.
-JUDGED_S = 600.0
+# samples span SPAN_MIN_S.
+SPAN_MIN_S = 600.0
 SAMPLE_S = 30.0
+# Goodput is the fraction of wall time that goes into training.
 GOODPUT_MIN = 0.8
 # LOW_GOODPUT is also raised if the last hour had at most this share of the usual steps.
 SPEED_SHARE_MIN = 0.55
@@ -37,6 +37,8 @@ ASKERS_MAX = 10_000
 # Each asker polls every ASK_S, or less often if all askers together would exceed ASKS_PER_S.
 ASK_S = 2.0
 ASKS_PER_S = 5.0
+# An asker is forgotten when it has missed this many polls.
+MISSED_POLLS_MAX = 5
 
 Summary = Mapping[str, Any]
 
@@ -94,7 +96,15 @@ class _Sample(NamedTuple):
     # The total number of steps, including those that a restart has lost.
     steps: int
     # The fraction of the job's groups that are training.
-    share: float
+    group_share: float
+
+
+class _Occurrence(NamedTuple):
+    """A one-time event that an alarm is about. Each receiver is told of it once."""
+
+    cause: AlarmCause
+    at: float
+    group: str = ""
 
 
 class _LastAsk(NamedTuple):
@@ -106,10 +116,8 @@ class _Receiver:
     """The alarms that were handed out for one receiver, and the agents that poll for it."""
 
     def __init__(self) -> None:
-        # When an alarm of each cause was last handed out.
-        self.told_at: dict[AlarmCause, float] = {}
-        # The one-time events that were reported: the cause, the group's name or "", and the time.
-        self.told: dict[tuple[AlarmCause, str, float], None] = BoundedDict(ASKERS_MAX)
+        self.last_sent_at: dict[AlarmCause, float] = {}
+        self.reported: dict[_Occurrence, None] = BoundedDict(ASKERS_MAX)
         self.askers: dict[str, _LastAsk] = BoundedDict(ASKERS_MAX)
 
 
@@ -120,10 +128,10 @@ class Alarms:
         self._receivers: dict[str, _Receiver] = BoundedDict(RECEIVERS_MAX)
         self._started_at: float | None = None
         # The job has not been stepping since this time.
-        self._stands_since: float | None = None
+        self._standstill_since: float | None = None
         self._samples: collections.deque[_Sample] = collections.deque()
-        self._step: int | None = None
-        self._steps = 0
+        self._last_step: int | None = None
+        self._total_steps = 0
 
     def answer(self, ask: Ask, summary: Summary) -> Answer:
         """Return the alarms that are due for this receiver, and mark them as sent."""
@@ -133,18 +141,17 @@ class Alarms:
         if receiver is None:
             receiver = self._receivers[ask.receiver] = _Receiver()
         alarms = []
-        for alarm, happenings in self._raised(ask, summary):
-            untold = [(alarm.cause, *it) for it in happenings]
-            untold = [it for it in untold if it not in receiver.told]
-            if happenings and not untold:
+        for alarm, occurrences in self._active_alarms(ask, summary):
+            unreported = [each for each in occurrences if each not in receiver.reported]
+            if occurrences and not unreported:
                 continue
             # Each cause is reported at most once an hour. ENDED is exempt: it gets no later chance.
-            is_too_soon = at < receiver.told_at.get(alarm.cause, -HOUR_S) + HOUR_S
+            is_too_soon = at < receiver.last_sent_at.get(alarm.cause, -HOUR_S) + HOUR_S
             if is_too_soon and alarm.cause is not AlarmCause.ENDED:
                 continue
-            receiver.told_at[alarm.cause] = at
-            for happening in untold:
-                receiver.told[happening] = None
+            receiver.last_sent_at[alarm.cause] = at
+            for occurrence in unreported:
+                receiver.reported[occurrence] = None
             alarms.append(alarm)
         again_s = max(ASK_S, len(receiver.askers) / ASKS_PER_S)
         turn = _turn(receiver, ask, at, again_s)
@@ -155,69 +162,73 @@ class Alarms:
         if summary["started_at"] != self._started_at:
             # The same job was started again. The time between the runs does not count as lost.
             self._started_at = summary["started_at"]
-            self._stands_since = None
+            self._standstill_since = None
             self._samples.clear()
         if summary["state"] in ("training", "running", "finished"):
-            self._stands_since = None
-        elif self._stands_since is None:
+            self._standstill_since = None
+        elif self._standstill_since is None:
             silence_s = summary["step_s_ago"] if summary["state"] == "stalled" else 0.0
-            self._stands_since = at - (silence_s or 0.0)
-        if summary["step_s_ago"] is None:
-            return
-        if self._step is not None:
-            self._steps += max(0, summary["step"] - self._step)
-        self._step = summary["step"]
+            self._standstill_since = at - (silence_s or 0.0)
+        if summary["step_s_ago"] is not None:
+            self._sample(summary)
+
+    def _sample(self, summary: Summary) -> None:
+        at = summary["at"]
+        if self._last_step is not None:
+            self._total_steps += max(0, summary["step"] - self._last_step)
+        self._last_step = summary["step"]
         samples = self._samples
         if not samples or at >= samples[-1].at + SAMPLE_S:
             training_s = summary["wall_s"] - summary["lost_s"] if summary["wall_s"] else None
             # A job that has not committed a step of this run yet is still starting up.
             if samples or summary["steps_per_s"]:
                 share = summary["training"] / summary["wanted"] if summary["wanted"] else 1.0
-                samples.append(_Sample(at, training_s, self._steps, share))
+                samples.append(_Sample(at, training_s, self._total_steps, share))
         # Keep one sample that is at least an hour old, so that the samples span the whole hour.
         while len(samples) > 1 and samples[1].at <= at - HOUR_S:
             samples.popleft()
 
-    def _raised(self, ask: Ask, summary: Summary) -> list[tuple[Alarm, list[tuple[str, float]]]]:
+    def _active_alarms(self, ask: Ask, summary: Summary) -> list[tuple[Alarm, list[_Occurrence]]]:
         """Return each alarm whose cause holds, with the one-time events that it is about.
 
         An alarm without such events is about a lasting condition, and repeats every hour.
         """
         ending = summary["ending"]
         if ending is not None or (ask.is_last and summary["state"] == "finished"):
-            how = {"stopped": "was stopped", "failed": "has failed"}
-            title = f"the job {how.get(ending['outcome'] if ending else '', 'has finished')}"
-            return [(Alarm(AlarmCause.ENDED, title), [("", summary["started_at"] or 0.0)])]
+            outcome = ending["outcome"] if ending else "finished"
+            verb = {"stopped": "was stopped", "failed": "has failed"}.get(outcome, "has finished")
+            end_of_this_run = _Occurrence(AlarmCause.ENDED, summary["started_at"] or 0.0)
+            return [(Alarm(AlarmCause.ENDED, f"the job {verb}"), [end_of_this_run])]
         raised = []
-        if given_up := _given_up(summary):
+        if given_up := _given_up_groups(summary):
             title = "a group is given up" if len(given_up) == 1 else "groups are given up"
             raised.append((Alarm(AlarmCause.GIVEN_UP, title), given_up))
         if resumed := summary["resumed"]:
-            alarm = Alarm(AlarmCause.RESUMED, _how_resumed(resumed["step"]))
-            raised.append((alarm, [("", resumed["at"])]))
-        if self._stands_since is not None:
-            stood_s = summary["at"] - self._stands_since
-            if stood_s >= (BUSY_S if summary["is_busy"] else STANDS_S):
-                title = f"the job has stood still for {exact_span(stood_s)}"
+            alarm = Alarm(AlarmCause.RESUMED, _resumed_title(resumed["step"]))
+            raised.append((alarm, [_Occurrence(AlarmCause.RESUMED, resumed["at"])]))
+        if self._standstill_since is not None:
+            standstill_s = summary["at"] - self._standstill_since
+            if standstill_s >= (BUSY_STANDSTILL_S if summary["is_busy"] else STANDSTILL_S):
+                title = f"the job has stood still for {exact_span(standstill_s)}"
                 raised.append((Alarm(AlarmCause.STANDS_STILL, title), []))
-        elif title := self._how_bad_the_hour(ask, summary):
+        elif title := self._low_goodput_title(ask, summary):
             raised.append((Alarm(AlarmCause.LOW_GOODPUT, title), []))
         return raised
 
-    def _how_bad_the_hour(self, ask: Ask, summary: Summary) -> str:
+    def _low_goodput_title(self, ask: Ask, summary: Summary) -> str:
         """Return the title of a LOW_GOODPUT alarm about the last hour, or "" if none is due."""
         if not self._samples or not ask.goodput_min or summary["state"] == "finished":
             return ""
         first = self._samples[0]
         last = self._samples[-1]
         wall_s = last.at - first.at
-        if wall_s < JUDGED_S:
+        if wall_s < SPAN_MIN_S:
             return ""
         when = f"in the last {exact_span(min(wall_s, HOUR_S))}"
         if first.training_s is not None and last.training_s is not None:
             goodput = max(0.0, last.training_s - first.training_s) / wall_s
             # Members count a group as missing only if the number of groups was announced.
-            goodput = min(goodput, statistics.fmean(sample.share for sample in self._samples))
+            goodput = min(goodput, statistics.fmean(sample.group_share for sample in self._samples))
             if goodput < ask.goodput_min:
                 return f"the goodput was {100 * goodput:.0f} % {when}"
         if usual := summary["usual_steps_per_s"]:
@@ -227,20 +238,20 @@ class Alarms:
         return ""
 
 
-def _given_up(summary: Summary) -> list[tuple[str, float]]:
+def _given_up_groups(summary: Summary) -> list[_Occurrence]:
     """Return the failures of the groups that will not come back by themselves."""
     # If no group is left, the job stands still or ends, which raises another alarm.
     if summary["state"] not in ("training", "running"):
         return []
     return [
-        (row["name"], row["failed_at"])
+        _Occurrence(AlarmCause.GIVEN_UP, row["failed_at"], row["name"])
         for row in summary["groups"]
         if row["state"] == "failed"
-        and (row["is_given_up"] or summary["at"] >= row["since"] + STANDS_S)
+        and (row["is_given_up"] or summary["at"] >= row["since"] + STANDSTILL_S)
     ]
 
 
-def _how_resumed(step: int | None) -> str:
+def _resumed_title(step: int | None) -> str:
     if step is None:
         return "the workers died, and the script was started again"
     if step == 0:
@@ -254,9 +265,9 @@ def _turn(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
     Voters come last, so that somebody has turn 0 even if no voter survives.
     """
     askers = receiver.askers
-    # Forget the askers that have missed five polls.
-    for asker in [it for it, last in askers.items() if at > last.at + 5 * again_s]:
-        del askers[asker]
+    for asker, last in list(askers.items()):
+        if at > last.at + MISSED_POLLS_MAX * again_s:
+            del askers[asker]
     if not ask.is_beside_lighthouse:
         askers[ask.asker] = _LastAsk(at, ask.is_voter)
     in_turn = sorted(askers, key=lambda asker: askers[asker].is_voter)

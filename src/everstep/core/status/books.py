@@ -1,8 +1,7 @@
 """Adds up how each group has spent its time, over all its processes that this lighthouse has seen.
 
 A process reports its own time in its heartbeats (ledger.py). The rest of the group's wall time
-passed without a process, and counts as absent. An *Account* is one use of time, such as training,
-and a *Spent* holds a process's milliseconds for each Account.
+passed without a process, and counts as absent.
 """
 
 import dataclasses
@@ -26,7 +25,7 @@ class _Group:
     earlier_ms: tuple[int, ...] = (0,) * len(Account)
 
     @property
-    def all_ms(self) -> tuple[int, ...]:
+    def totals_ms(self) -> tuple[int, ...]:
         current_ms = msgspec.structs.astuple(self.current)
         return tuple(map(sum, zip(self.earlier_ms, current_ms, strict=True)))
 
@@ -45,7 +44,7 @@ class Books:
             self._groups[replica_id] = _Group(now - spent.total_ms / 1e3, now, nonce, spent)
             return
         if group.nonce != nonce:
-            group.earlier_ms = group.all_ms
+            group.earlier_ms = group.totals_ms
             group.nonce = nonce
         group.current = spent
         group.heard_at = now
@@ -56,7 +55,9 @@ class Books:
 
 
 def _seconds(group: _Group) -> dict[str, float]:
-    spent_ms = {account.name.lower(): ms for account, ms in zip(Account, group.all_ms, strict=True)}
+    spent_ms = {
+        account.name.lower(): ms for account, ms in zip(Account, group.totals_ms, strict=True)
+    }
     present_ms = sum(spent_ms.values())
     wall_ms = max(present_ms, round((group.heard_at - group.began_at) * 1e3))
     spent_ms |= {"absent": wall_ms - present_ms, "wall": wall_ms}

@@ -2,7 +2,7 @@
 
 The web page and the commands `status`, `top` and `why` show this. The events do not tell
 everything: after a restart of the lighthouse, no event lists the existing members. So call
-`Chronicle.agree` with the lighthouse's current state before showing a chronicle.
+`Chronicle.reconcile` with the lighthouse's current state before showing a chronicle.
 
 In a job without replica groups, all workers count as one group whose name is "".
 """
@@ -51,7 +51,7 @@ class GroupState(str, enum.Enum):
 
 
 # A group in one of these states needs nobody's attention.
-WELL = (GroupState.TRAINING, GroupState.RUNNING, GroupState.FINISHED, GroupState.LEFT)
+WELL_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.FINISHED, GroupState.LEFT)
 # These events do nothing but put their group into another state.
 _STATE_AFTER = {
     EventKind.MEMBER_WAITING: GroupState.WAITING,
@@ -60,7 +60,7 @@ _STATE_AFTER = {
     EventKind.MEMBER_LEFT: GroupState.LEFT,
     EventKind.RECOVERY_STARTED: GroupState.RECOVERING,
 }
-_GONE = (GroupState.FAILED, GroupState.RESTARTING, GroupState.LEFT, GroupState.SILENT)
+_GONE_STATES = (GroupState.FAILED, GroupState.RESTARTING, GroupState.LEFT, GroupState.SILENT)
 
 
 class GroupRecord(msgspec.Struct):
@@ -78,7 +78,7 @@ class GroupRecord(msgspec.Struct):
     failure: str = ""
     failed_at: float = 0.0
     # What the group's agent does about the failure, such as "restart 2 of 10".
-    then: str = ""
+    agent_action: str = ""
     host: str = ""
     log: str = ""
     last_words: str = ""
@@ -109,7 +109,7 @@ class Incident(msgspec.Struct):
     # How the other groups went on.
     went_on: str = ""
     # What the group's agent does about the failure.
-    then: str = ""
+    agent_action: str = ""
     log: str = ""  # HOST:PATH
     back_after_s: float | None = None
     is_ordered: bool = False
@@ -121,7 +121,7 @@ class Incident(msgspec.Struct):
             return f"an operator restarted {whom}"
         who = f"group {self.group}" if self.group else "a worker"
         failed = f"{who} failed: {self.cause or 'cause unknown'}"
-        afterwards = self.then
+        afterwards = self.agent_action
         if self.back_after_s is not None:
             afterwards = f"back after {self.back_after_s:.1f} s"
         return "; ".join(filter(None, (failed, self.went_on, afterwards)))
@@ -145,7 +145,7 @@ class Chronicle:
         self.groups: dict[str, GroupRecord] = BoundedDict(GROUPS_MAX)
         self.incidents: collections.deque[Incident] = collections.deque(maxlen=INCIDENTS_MAX)
         # These are the incidents of the groups that are not back yet.
-        self._open: dict[str, Incident] = {}
+        self._open_incidents: dict[str, Incident] = {}
         # The time of the first event. This lighthouse knows nothing of earlier incidents.
         self.began_at = 0.0
         self.resumed: Resumed | None = None
@@ -174,45 +174,39 @@ class Chronicle:
                 if event.outcome == RecoveryOutcome.DONE.word:
                     self._note_training(event.replica_id, at)
             case EventKind.RENDEZVOUS_COMPLETED:
-                record = self._record(event.group)
-                if record.state is not GroupState.TRAINING:
-                    record.enter(GroupState.STARTING if event.group else GroupState.RUNNING, at)
-                if not event.group and event.group in self._open:
-                    self.resumed = Resumed(at, None)
-                    self._note_return(event.group, at)
+                self._rendezvous_completed(event)
             case EventKind.RENDEZVOUS_CLOSED:
                 self._rendezvous_closed(event)
             case EventKind.JOB_ENDED:
                 for record in self.groups.values():
                     # A group that has left with the reason DONE had reached the end of its script.
-                    if record.state not in _GONE or record.why == DONE:
+                    if record.state not in _GONE_STATES or record.why == DONE:
                         record.enter(GroupState.FINISHED, at)
             case kind if kind in _STATE_AFTER and event.replica_id:
-                self._record(event.replica_id).enter(_STATE_AFTER[kind], at, event.evidence)
+                self._record_of(event.replica_id).enter(_STATE_AFTER[kind], at, event.evidence)
 
     def note_restart(self, name: str, at: float) -> None:
         """Note an operator's `everstep restart`. It is no failure, so no event tells of it."""
         self.incidents.append(Incident(at, name, cause="", is_ordered=True))
 
-    def agree(self, states: dict[str, GroupState], at: float) -> None:
+    def reconcile(self, states: dict[str, GroupState], at: float) -> None:
         """Set the groups' states to the lighthouse's current ones, which override the events."""
         for name, state in states.items():
-            record = self._record(name)
+            record = self._record_of(name)
             if record.state is not state:
                 record.enter(state, at)
                 if state in (GroupState.TRAINING, GroupState.RUNNING):
                     self._note_return(name, at)
 
-    def _record(self, name: str) -> GroupRecord:
+    def _record_of(self, name: str) -> GroupRecord:
         record = self.groups.get(name)
         if record is None:
             record = self.groups[name] = GroupRecord(name)
         return record
 
     def _quorum_changed(self, event: JobEvent) -> None:
-        # An event names a member as "GROUP#INCARNATION".
         for member in event.joined:
-            self._note_training(member.rpartition("#")[0], event.at)
+            self._note_training(_group_of(member), event.at)
         if len(event.joined) == NAMES_MAX:
             # The event's list was cut, so every waiting group is taken to have joined.
             for record in self.groups.values():
@@ -222,21 +216,21 @@ class Chronicle:
             # Without a failure round, members have left only on purpose.
             return
         for member in event.left:
-            name = member.rpartition("#")[0]
-            record = self._record(name)
+            name = _group_of(member)
+            record = self._record_of(name)
             record.step = event.step
             if record.state is GroupState.SILENT:
                 # The others have now gone on without the silent group.
                 record.enter(GroupState.FAILED, event.at, record.why)
-            if name in self._open:
-                self._open[name].went_on = event.evidence
+            if name in self._open_incidents:
+                self._open_incidents[name].went_on = event.evidence
 
     def _note_training(self, name: str, at: float) -> None:
-        self._record(name).enter(GroupState.TRAINING, at)
+        self._record_of(name).enter(GroupState.TRAINING, at)
         self._note_return(name, at)
 
     def _note_return(self, name: str, at: float) -> None:
-        incident = self._open.pop(name, None)
+        incident = self._open_incidents.pop(name, None)
         if incident is not None:
             incident.back_after_s = at - incident.at
 
@@ -245,33 +239,33 @@ class Chronicle:
             return
         why = event.evidence or (event.cause.value if event.cause is not None else "")
         state = GroupState.SILENT if event.cause is Cause.SILENT else GroupState.FAILED
-        record = self._record(event.replica_id)
+        record = self._record_of(event.replica_id)
         record.enter(state, event.at, why)
         record.failure = why
         record.failed_at = event.at
-        record.then = ""
+        record.agent_action = ""
         record.log = ""
         record.last_words = ""
-        self._open_incident(Incident(event.at, event.replica_id, why))
+        self._add_incident(Incident(event.at, event.replica_id, why))
 
-    def _open_incident(self, incident: Incident) -> Incident:
-        self._open[incident.group] = incident
+    def _add_incident(self, incident: Incident) -> Incident:
+        self._open_incidents[incident.group] = incident
         self.incidents.append(incident)
         return incident
 
     def _group_failed(self, event: JobEvent) -> None:
         """Add the agent's report of a failure, which knows more than the lighthouse saw."""
         name = event.replica_id
-        record = self._record(name)
-        incident = self._open.get(name)
+        record = self._record_of(name)
+        incident = self._open_incidents.get(name)
         if incident is None:
-            incident = self._open_incident(Incident(event.at, name, event.evidence))
+            incident = self._add_incident(Incident(event.at, name, event.evidence))
         incident.cause = event.evidence
-        incident.then = event.action
+        incident.agent_action = event.action
         incident.log = f"{event.node}:{event.log}" if event.log else ""
         record.failure = event.evidence
         record.failed_at = incident.at
-        record.then = event.action
+        record.agent_action = event.action
         record.log = event.log
         # In this kind of event, `stacks` holds the worker's traceback or the end of its stderr.
         record.last_words = event.stacks
@@ -284,10 +278,24 @@ class Chronicle:
             record.enter(state, event.at, event.evidence)
             record.since = incident.at
 
+    def _rendezvous_completed(self, event: JobEvent) -> None:
+        is_replica_group = bool(event.group)
+        record = self._record_of(event.group)
+        if record.state is not GroupState.TRAINING:
+            record.enter(GroupState.STARTING if is_replica_group else GroupState.RUNNING, event.at)
+        if not is_replica_group and event.group in self._open_incidents:
+            self.resumed = Resumed(event.at, step=None)
+            self._note_return(event.group, event.at)
+
     def _rendezvous_closed(self, event: JobEvent) -> None:
         record = self.groups.get(event.group)
-        ended_by_it = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)
-        if record is not None and record.state in ended_by_it:
+        ended_by_closing = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)
+        if record is not None and record.state in ended_by_closing:
             # The event has an exit code only if the group was given up.
             state = GroupState.FINISHED if event.exit_code is None else GroupState.FAILED
             record.enter(state, event.at, event.evidence)
+
+
+def _group_of(member: str) -> str:
+    """Return the group's name from "GROUP#INCARNATION", which is how events name a member."""
+    return member.rpartition("#")[0]

@@ -13,7 +13,7 @@ from everstep.core.status.chronicle import GroupState
 # A job that steps at less than this share of its usual speed is degraded.
 DEGRADED_SHARE = 0.67
 # In a job that is degraded anyway, the headline names a speed below this share.
-NAMED_SHARE = 0.9
+MENTIONED_SHARE = 0.9
 # A `last_step` this high is ignored. It is a placeholder in a script that stops by epochs or time.
 LAST_STEP_MAX = 10**9
 # The states of a job that makes steps. A job is "running" if its script has no Manager.
@@ -23,63 +23,65 @@ STEPPING = ("training", "running")
 Job = Mapping[str, Any]
 
 
-def condition(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str, object]:
-    """Return the entries to add to the summary `shown`. `states` are those of the job's groups."""
+def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str, object]:
+    """Return the entries to add to the summary. `states` are those of the job's groups."""
     last_step = max((row.get("last_step", 0) for row in job["members"]), default=0)
     agents = job.get("agents", {})
-    ending = _ending(shown, job, states)
-    is_stepping = shown["state"] in STEPPING and ending is None
-    share = None
-    if is_stepping and shown["steps_per_s"] is not None and shown["usual_steps_per_s"]:
-        share = round(shown["steps_per_s"] / shown["usual_steps_per_s"], 3)
+    ending = _ending(summary, job, states)
+    is_stepping = summary["state"] in STEPPING and ending is None
+    speed_share = None
+    if is_stepping and summary["steps_per_s"] is not None and summary["usual_steps_per_s"]:
+        speed_share = round(summary["steps_per_s"] / summary["usual_steps_per_s"], 3)
     # Before the first step, groups are missing only because they are still starting.
-    shortfalls = _shortfalls(shown, share) if is_stepping and shown["step"] else []
-    headline = shown["state"].upper()
+    shortfalls = _shortfalls(summary, speed_share) if is_stepping and summary["step"] else []
+    headline = summary["state"].upper()
     if ending is not None:
         headline = ending["outcome"].upper()
     elif shortfalls:
         headline = f"DEGRADED: {', '.join(shortfalls)}"
-    has_last_step = 0 < last_step < LAST_STEP_MAX and shown["step"] <= last_step
+    has_last_step = 0 < last_step < LAST_STEP_MAX and summary["step"] <= last_step
     done_in_s = None
-    if has_last_step and is_stepping and shown["steps_per_s"]:
-        done_in_s = round((last_step - shown["step"]) / shown["steps_per_s"])
+    if has_last_step and is_stepping and summary["steps_per_s"]:
+        done_in_s = round((last_step - summary["step"]) / summary["steps_per_s"])
     return {
         "script": agents.get("script", ""),
         "started_at": agents.get("started_at") or job["pace"]["time"]["began_at"] or None,
         "headline": headline,
         "is_degraded": bool(shortfalls),
-        "speed_share": share,
+        "speed_share": speed_share,
         "last_step": last_step if has_last_step else None,
         "done_in_s": done_in_s,
         "ending": ending,
     }
 
 
-def _shortfalls(shown: Job, share: float | None) -> list[str]:
+def _shortfalls(summary: Job, speed_share: float | None) -> list[str]:
     """Return the ways in which a training job is degraded: missing groups, and low speed."""
-    lacks_groups = shown["state"] == "training" and shown["training"] < shown["wanted"]
-    found = [f"{shown['training']} of {shown['wanted']} groups"] if lacks_groups else []
-    if share is not None and share < (NAMED_SHARE if lacks_groups else DEGRADED_SHARE):
-        found.append(f"{100 * share:.0f} % of the usual speed")
-    if shown.get("save_failure"):
-        found.append("checkpoints fail")
-    return found
+    lacks_groups = summary["state"] == "training" and summary["training"] < summary["wanted"]
+    shortfalls = [f"{summary['training']} of {summary['wanted']} groups"] if lacks_groups else []
+    if speed_share is not None and speed_share < (
+        MENTIONED_SHARE if lacks_groups else DEGRADED_SHARE
+    ):
+        shortfalls.append(f"{100 * speed_share:.0f} % of the usual speed")
+    if summary.get("save_failure"):
+        shortfalls.append("checkpoints fail")
+    return shortfalls
 
 
-def _ending(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str, str] | None:
+def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str, str] | None:
     """Return how the job has ended, or None while a group or an agent of it may go on."""
     agents = job.get("agents", {})
-    if agents.get("connected") or shown["training"]:
+    if agents.get("connected") or summary["training"]:
         return None
     stall = f"; before that, {agents['last_stall']}" if agents.get("last_stall") else ""
     if agents.get("is_stopped"):
         return {"outcome": "stopped", "why": f"an operator has stopped it{stall}"}
-    # This names the group that ended last. The name is "" in a job without replica groups.
-    name = agents.get("ended_last")
-    if name is None:
+    # The name is "" in a job without replica groups.
+    last_group = agents.get("ended_last")
+    if last_group is None:
         # No agent has reported an end, so only the members' reports can show one.
-        return {"outcome": "finished", "why": ""} if shown["state"] == "finished" else None
-    last = agents["groups"][name]
+        return {"outcome": "finished", "why": ""} if summary["state"] == "finished" else None
+    last = agents["groups"][last_group]
     if last["exit_code"] == CODE_DRAINED:
         return {"outcome": "stopped", "why": last["why"] + stall}
     if last["exit_code"] == CODE_OK:
@@ -87,7 +89,7 @@ def _ending(shown: Job, job: Job, states: Collection[GroupState]) -> dict[str, s
         if were_all_drained:
             return {"outcome": "stopped", "why": "its last group has left"}
         return {"outcome": "finished", "why": ""}
-    who = f"group {name}: " if name else ""
+    who = f"group {last_group}: " if last_group else ""
     # `ended` means that every group in the quorum has left on purpose.
     before = "the other groups had left in order; " if job["ended"] else ""
     return {"outcome": "failed", "why": f"{before}{who}{last['why']}"}

@@ -30,8 +30,7 @@ _NOT_LOGGED = (
     "stacks",
     "snapshot",
 )
-# A cursor is written as STREAM-NUMBER.
-_CURSOR = re.compile(r"([0-9a-zA-Z_.-]{1,80})-(\d{1,18})")
+_CURSOR = re.compile(r"(?P<stream>[0-9a-zA-Z_.-]{1,80})-(?P<number>\d{1,18})")
 
 
 class EventKind(str, enum.Enum):
@@ -247,20 +246,20 @@ class EventLog:
         self._job_id = job_id
         self._stream = stream
         self._events: collections.deque[JobEvent] = collections.deque(maxlen=kept_max)
-        self._last = 0
+        self._last_number = 0
 
     @property
     def cursor(self) -> str:
         """The cursor of a reader that has read everything."""
-        return f"{self._stream}-{self._last}"
+        return f"{self._stream}-{self._last_number}"
 
     @property
     def oldest_cursor(self) -> str:
         """The cursor of a reader that has read none of the events that are kept."""
-        return f"{self._stream}-{self._last - len(self._events)}"
+        return f"{self._stream}-{self._last_number - len(self._events)}"
 
     def append(self, event: JobEvent, at: float) -> JobEvent:
-        self._last += 1
+        self._last_number += 1
         entry = msgspec.structs.replace(
             event, job_id=self._job_id, cursor=self.cursor, at=round(at, 6)
         )
@@ -270,12 +269,12 @@ class EventLog:
     def after(self, cursor: str, count_max: int) -> list[JobEvent] | None:
         """Return the events after `cursor`, oldest first, or None if the log cannot continue it."""
         match = _CURSOR.fullmatch(cursor)
-        if match is None or match[1] != self._stream:
+        if match is None or match["stream"] != self._stream:
             return None
-        behind = self._last - int(match[2])
-        if not 0 <= behind <= len(self._events):
+        unread = self._last_number - int(match["number"])
+        if not 0 <= unread <= len(self._events):
             return None
-        start = len(self._events) - behind
+        start = len(self._events) - unread
         return list(itertools.islice(self._events, start, start + count_max))
 
     def resync(self, why: str, snapshot: dict[str, object], at: float) -> JobEvent:

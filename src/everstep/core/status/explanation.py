@@ -22,7 +22,7 @@ def headline(summary: Summary) -> str:
     ending = summary.get("ending")
     reason = ending["why"] if ending else summary["why"]
     slow = [
-        f"group {one['group']} is slow: {one['why']}" for one in summary["slow"][:SLOW_SHOWN_MAX]
+        f"group {row['group']} is slow: {row['why']}" for row in summary["slow"][:SLOW_SHOWN_MAX]
     ]
     figures = "  ".join(_figures(summary))
     lines = ("  ".join(_progress(summary)), reason, _failed_save(summary), figures, *slow)
@@ -42,12 +42,12 @@ def _failed_save(summary: Summary) -> str:
 def _progress(summary: Summary) -> list[str]:
     words = [summary.get("headline") or summary["state"].upper()]
     # If groups are missing, the headline has their count already, as in "DEGRADED: 3 of 4 groups".
-    names_groups = summary.get("is_degraded") and summary["training"] < summary["wanted"]
-    if summary["wanted"] and not names_groups and not summary.get("ending"):
+    headline_counts_groups = summary.get("is_degraded") and summary["training"] < summary["wanted"]
+    if summary["wanted"] and not headline_counts_groups and not summary.get("ending"):
         words.append(f"{summary['training']} of {summary['wanted']} groups")
     if summary["step_s_ago"] is not None:
-        of_all = f" of {summary['last_step']:,}" if summary.get("last_step") else ""
-        words.append(f"step {summary['step']:,}{of_all}")
+        of_last_step = f" of {summary['last_step']:,}" if summary.get("last_step") else ""
+        words.append(f"step {summary['step']:,}{of_last_step}")
     if summary["state"] in ("training", "running") and summary["steps_per_s"] is not None:
         pace = f"{speed(summary['steps_per_s'])} steps/s"
         if summary["usual_steps_per_s"]:
@@ -59,19 +59,19 @@ def _progress(summary: Summary) -> list[str]:
 
 
 def _figures(summary: Summary) -> list[str]:
-    found = []
+    figures = []
     if summary["loss"] is not None:
-        found.append(f"loss {float(summary['loss']):.4g}")
+        figures.append(f"loss {float(summary['loss']):.4g}")
     if summary["saved_s_ago"] is not None and summary["state"] != "finished":
-        found.append(f"checkpoint {span(summary['saved_s_ago'])} ago")
+        figures.append(f"checkpoint {span(summary['saved_s_ago'])} ago")
     if summary["goodput"] is not None:
-        found.append(_goodput(summary))
+        figures.append(_goodput(summary))
     # Show the newest incident only if it is an operator's `everstep restart`, which appears nowhere
     # else in the status. A failure appears in its group's row.
     newest: Summary = next(iter(summary["incidents"]), {})
     if newest.get("is_ordered") and not summary.get("ending"):
-        found.append(f"{newest['text']} {span(summary['at'] - newest['at'])} ago")
-    return found
+        figures.append(f"{newest['text']} {span(summary['at'] - newest['at'])} ago")
+    return figures
 
 
 def _goodput(summary: Summary) -> str:
@@ -91,10 +91,10 @@ def _goodput(summary: Summary) -> str:
     return f"{text} lost to {', '.join(lost)}"
 
 
-def of_group(summary: Summary, group: Summary, from_here: str) -> str:
+def of_group(summary: Summary, group: Summary, lighthouse_options: str) -> str:
     """Return the group's state, the reason for it, what comes next, and how it last failed.
 
-    `from_here` has the command-line options that the reader needs to reach the lighthouse.
+    `lighthouse_options` are what the reader must add to a command to reach the lighthouse.
     """
     who = f"group {group['name']}" if group["name"] else "the workers"
     where = f" on {group['host']}" if group["host"] else ""
@@ -103,9 +103,9 @@ def of_group(summary: Summary, group: Summary, from_here: str) -> str:
     if group["why"] or log:
         lines.append(f"why:  {group['why']}{log}")
     if group["next"]:
-        # The text is split wherever a command in it needs the options in `from_here`.
+        # The text is split wherever a command in it needs `lighthouse_options`.
         pieces = group.get("next_around_lighthouse") or [group["next"]]
-        lines.append(f"next: {from_here.join(pieces)}")
+        lines.append(f"next: {lighthouse_options.join(pieces)}")
     if group["is_well"] and group["failure"]:
         lines.append(f"last: {_last_failure(summary, group)}")
     return "\n".join(map(one_line, lines))
@@ -114,30 +114,32 @@ def of_group(summary: Summary, group: Summary, from_here: str) -> str:
 def _last_failure(summary: Summary, group: Summary) -> str:
     """Describe the failure from which a group has come back."""
     # The incident also says how the job went on, but the summary has only the newest ones.
-    failures = (it for it in summary["incidents"] if not it.get("is_ordered"))
-    told = (it["text"] for it in failures if it["group"] == group["name"])
-    text = next(told, f"it failed: {group['failure']}")
+    failures = (incident for incident in summary["incidents"] if not incident.get("is_ordered"))
+    texts = (failure["text"] for failure in failures if failure["group"] == group["name"])
+    text = next(texts, f"it failed: {group['failure']}")
     log = f" (log: {group['host']}:{group['log']})" if group["log"] else ""
     return f"{span(summary['at'] - group['failed_at'])} ago, {text}{log}"
 
 
-def troubles(summary: Summary, from_here: str) -> list[str]:
+def troubles(summary: Summary, lighthouse_options: str) -> list[str]:
     """Return a paragraph for each group that is in trouble, up to TROUBLES_SHOWN_MAX."""
     in_trouble = [group for group in summary["groups"] if not group["is_well"]]
-    return [of_group(summary, group, from_here) for group in in_trouble[:TROUBLES_SHOWN_MAX]]
+    return [
+        of_group(summary, group, lighthouse_options) for group in in_trouble[:TROUBLES_SHOWN_MAX]
+    ]
 
 
-def of_job(summary: Summary, from_here: str) -> str:
+def of_job(summary: Summary, lighthouse_options: str) -> str:
     """Explain the whole job: how it does, who is in trouble, and what has happened lately."""
     paragraphs = [f"{title(summary)}\n{headline(summary)}"]
-    in_trouble = troubles(summary, from_here)
+    in_trouble = troubles(summary, lighthouse_options)
     paragraphs += in_trouble
-    happened = [
+    incident_lines = [
         one_line(f"{span(summary['at'] - incident['at'])} ago: {incident['text']}")
         for incident in summary["incidents"][:INCIDENTS_SHOWN_MAX]
     ]
-    if happened:
-        paragraphs.append("\n".join(happened))
+    if incident_lines:
+        paragraphs.append("\n".join(incident_lines))
     is_well = summary["state"] in ("training", "running") and not summary.get("is_degraded")
     if is_well and not in_trouble and not summary["why"]:
         paragraphs.append("All is well, and there is nothing to do.")
@@ -164,7 +166,8 @@ def speed(steps_per_s: float) -> str:
 
 def span(seconds: float) -> str:
     """Write a duration in the largest unit that fits, such as `3 min`."""
-    size, unit = next((unit for unit in UNITS if seconds >= unit[0]), UNITS[-1])
+    fitting = ((size, unit) for size, unit in UNITS if seconds >= size)
+    size, unit = next(fitting, (1, "s"))
     return f"{max(0, int(seconds / size))} {unit}"
 
 

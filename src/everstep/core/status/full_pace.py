@@ -9,8 +9,8 @@ import msgspec
 from everstep.core.types import Seconds
 
 # Fewer steps or seconds than these say too little about the speed.
-STEPS_ENOUGH = 3
-SECONDS_ENOUGH = 3.0
+STEPS_MIN = 3
+SECONDS_MIN = 3.0
 
 
 class FullPace(msgspec.Struct, frozen=True, array_like=True):
@@ -32,5 +32,5 @@ class FullPace(msgspec.Struct, frozen=True, array_like=True):
     @property
     def steps_per_s(self) -> float | None:
         """The average speed, or None if too little was seen."""
-        is_enough = self.steps >= STEPS_ENOUGH and self.seconds >= SECONDS_ENOUGH
+        is_enough = self.steps >= STEPS_MIN and self.seconds >= SECONDS_MIN
         return self.steps / self.seconds if is_enough else None

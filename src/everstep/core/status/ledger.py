@@ -1,12 +1,13 @@
 """Accounts for where wall time goes: training, detecting, reconfiguring, recovering and waiting.
 
-Each of these five is an *account*. A `Ledger` has the totals of one process, and is part of the
-member's Stopwatch (core/member/stopwatch.py). `JobTime` covers the whole job: after each committed
-step, the ledger's new time is added to it. JobTime is part of the live state and of checkpoints, so
-it survives all restarts. Heartbeats carry both.
+A `Ledger` has the totals of one process, and is part of the member's Stopwatch
+(core/member/stopwatch.py). `JobTime` covers the whole job: after each committed step, the ledger's
+new time is added to it. JobTime is part of the live state and of checkpoints, so it survives all
+restarts. Heartbeats carry both.
 """
 
 import enum
+from typing import NamedTuple
 
 import msgspec
 
@@ -43,48 +44,48 @@ class Spent(msgspec.Struct, frozen=True, array_like=True):
         return sum(msgspec.structs.astuple(self))
 
 
+class _Balance(NamedTuple):
+    # The seconds on each account until `began_at`, in the order of Account.
+    totals: tuple[float, ...] = (0.0,) * len(Account)
+    current: Account = Account.WAITING
+    began_at: float = 0.0
+
+
 class Ledger(msgspec.Struct):
     """The seconds that one process has spent on each account.
 
     Only the training thread writes, and any thread may read.
     """
 
-    # The total of each account, the current account, and when the current one was entered. The
-    # tuple is replaced in one assignment, so that a reader always sees values that belong together.
-    _booked: tuple[tuple[float, ...], Account, float] = (
-        (0.0,) * len(Account),
-        Account.WAITING,
-        0.0,
-    )
+    # It is replaced in one assignment, so that a reader always sees values that belong together.
+    _balance: _Balance = _Balance()
 
     def begin(self, now: float) -> None:
         """Start the clock, on the account WAITING."""
-        totals, _, _ = self._booked
-        self._booked = (totals, Account.WAITING, now)
+        self._balance = _Balance(self._balance.totals, Account.WAITING, now)
 
     def enter(self, account: Account, now: float) -> None:
         """Count the time from now on under `account`. This is cheap if it is current already."""
-        _, current, _ = self._booked
-        if current is not account:
-            self._booked = (self._totals_at(now), account, now)
+        if self._balance.current is not account:
+            self._balance = _Balance(self._totals_at(now), account, now)
 
     def rebook(self, account: Account, since: float, now: float) -> None:
         """Move the time from `since` until now to `account`.
 
         The time before the last change of account stays where it is.
         """
-        totals, current, began_at = self._booked
+        totals, current, began_at = self._balance
         since = min(max(since, began_at), now)
         changed = list(totals)
         changed[current] += since - began_at
         changed[account] += now - since
-        self._booked = (tuple(changed), current, now)
+        self._balance = _Balance(tuple(changed), current, now)
 
     def spent(self, now: float) -> Spent:
         return Spent(*(round(seconds * 1e3) for seconds in self._totals_at(now)))
 
     def _totals_at(self, now: float) -> tuple[float, ...]:
-        totals, current, began_at = self._booked
+        totals, current, began_at = self._balance
         if now <= began_at:
             return totals
         changed = list(totals)
@@ -109,14 +110,14 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     # In this time the groups handled a failure, or waited for something.
     disturbed_s: Seconds = 0.0
 
-    def after(self, before: Spent, now: Spent, share: float, at: float) -> "JobTime":
-        """Return the job's time at `at`, after a member's ledger has gone from `before` to `now`.
+    def after(self, before: Spent, current: Spent, share: float, at: float) -> "JobTime":
+        """Return the job's time at `at`, when a member's ledger is at `current`.
 
-        `share` is the fraction of the job's groups that trained meanwhile.
+        `share` is the fraction of the job's groups that have trained since it was at `before`.
         """
-        total_s = (now.total_ms - before.total_ms) / 1e3
+        total_s = (current.total_ms - before.total_ms) / 1e3
         # This is negative if time that counted as training has been rebooked since.
-        training_s = (now.training_ms - before.training_ms) / 1e3
+        training_s = (current.training_ms - before.training_ms) / 1e3
         return JobTime(
             began_at=self.began_at or at - total_s,
             until=at,
@@ -133,7 +134,8 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         Otherwise the gap counts as a restart of the whole job.
         """
         gap_s = at - self.until
-        if not self.began_at or not 0 < gap_s < spent.total_ms / 1e3:
+        was_running = 0 < gap_s < spent.total_ms / 1e3
+        if not self.began_at or not was_running:
             return self
         return msgspec.structs.replace(self, until=at, disturbed_s=self.disturbed_s + gap_s)
 

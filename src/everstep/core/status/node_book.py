@@ -20,7 +20,7 @@ from everstep.core.types import BoundedDict
 GROUPS_MAX = 10_000
 NODES_KEPT_MAX = 1000
 # An agent reports steps every second. A report older than this is about workers that have ended.
-FRESH_S = 10.0
+NEWS_MAX_AGE_S = 10.0
 # Longer texts are cut, whatever a node has sent.
 COMMAND_CHARS_MAX = 10_000
 TEXT_CHARS_MAX = 1000
@@ -37,7 +37,7 @@ class _Node:
     heard_at: float = 0.0
     # The last report with a stall. It is kept until the next step or rendezvous round, because the
     # reports no longer show the stall once the workers have ended.
-    stalled: NodeNews | None = None
+    last_stall_news: NodeNews | None = None
 
 
 @dataclasses.dataclass
@@ -59,8 +59,8 @@ class NodeBook:
         self._nodes: dict[int, _Node] = {}
         self._groups: dict[str, _Group] = BoundedDict(GROUPS_MAX)
         # What the first agent of the job's current run has launched.
-        self._first: Launched | None = None
-        self._newest_start = 0.0
+        self._first_launch: Launched | None = None
+        self._newest_started_at = 0.0
         # The group of the link that closed last, or None if that link did not report an end.
         self._ended_last: str | None = None
         # The operator has stopped the current run.
@@ -71,7 +71,7 @@ class NodeBook:
         # The pace (the job's speed) is measured on one group. Each restart counts its steps from 0,
         # so the steps of earlier starts are added.
         self._pace = Pace()
-        self._paced_group: str | None = None
+        self._measured_group: str | None = None
         self._round = ""
         self._steps = 0
         self._earlier_steps = 0
@@ -90,25 +90,26 @@ class NodeBook:
         )
         # A new run begins with an agent that started later than all known ones, while no other is
         # connected. An agent that merely reconnects has an earlier start time.
-        if self._first is None or (not self._nodes and launched.started_at > self._newest_start):
+        is_new_run = not self._nodes and launched.started_at > self._newest_started_at
+        if self._first_launch is None or is_new_run:
             self._begin_run(launched)
         if not self.is_stopped:
             # A group starts again, so an earlier stall is not how the run ends.
             self.last_stall = ""
-        self._newest_start = max(self._newest_start, launched.started_at)
+        self._newest_started_at = max(self._newest_started_at, launched.started_at)
         self._nodes[link] = _Node(group, spec)
         known = self._groups.get(group)
         self._groups[group] = _Group(launched, known.links if known is not None else {})
         self._groups[group].links[link] = None
 
     def _begin_run(self, launched: Launched) -> None:
-        self._first = launched
+        self._first_launch = launched
         self._groups.clear()
         self._ended_last = None
         self.is_stopped = False
         self.last_stall = ""
         self._pace = Pace()
-        self._paced_group = None
+        self._measured_group = None
         self._steps = 0
         self._earlier_steps = 0
 
@@ -133,25 +134,25 @@ class NodeBook:
         self._ended_last = node.group
 
     def _note_stall(self, node: _Node, news: NodeNews) -> None:
-        before = node.stalled
+        before = node.last_stall_news
         if news.stall is not None:
-            node.stalled = news
+            node.last_stall_news = news
         elif before is not None and (news.round != before.round or news.steps > before.steps):
-            node.stalled = None
+            node.last_stall_news = None
 
     def _stall_at_end(self, group: _Group) -> str:
         """Describe the stall that the group is in as it ends, or return "" if there is none."""
-        told = {link: self._nodes[link].stalled for link in group.links}
-        stalls = {link: news.stall for link, news in told.items() if news and news.stall}
+        news_by_link = {link: self._nodes[link].last_stall_news for link in group.links}
+        stalls = {link: news.stall for link, news in news_by_link.items() if news and news.stall}
         if not stalls:
             return ""
-        stall = self._combined(stalls, has_several=len(group.links) > 1)
+        stall = self._group_stall(stalls, has_several_nodes=len(group.links) > 1)
         return f"no step for {stall['for_s']:.0f} s: {stall['where']}"
 
     def _note_steps(self, group: str, news: NodeNews, now: float) -> None:
-        if self._paced_group is None or not self.links_of(self._paced_group):
-            self._paced_group = group
-        if group != self._paced_group:
+        if self._measured_group is None or not self.links_of(self._measured_group):
+            self._measured_group = group
+        if group != self._measured_group:
             return
         if news.round != self._round:
             self._round = news.round
@@ -182,7 +183,7 @@ class NodeBook:
     def links_of(self, name: str) -> list[int]:
         return list(self._groups[name].links) if name in self._groups else []
 
-    def links_that_had(self, name: str) -> list[int]:
+    def former_links_of(self, name: str) -> list[int]:
         """Return one link to each agent that has ended this group, and still runs other groups."""
         group = self._groups.get(name)
         if group is None or not group.ended_on:
@@ -202,15 +203,16 @@ class NodeBook:
         stalls = {}
         for other in self.links_of(node.group):
             news = self._fresh_news(other, now)
-            if news is not None and (news.stall is None or not news.stall.is_overdue):
+            if news is None:
+                continue
+            if news.stall is None or not news.stall.is_overdue:
                 return None
-            if news is not None and news.stall is not None:
-                stalls[other] = news.stall
+            stalls[other] = news.stall
         return (node.group, _most_to_blame(stalls)) if stalls else None
 
     def _fresh_news(self, link: int, now: float) -> NodeNews | None:
         node = self._nodes[link]
-        return node.news if node.news.steps and now < node.heard_at + FRESH_S else None
+        return node.news if node.news.steps and now < node.heard_at + NEWS_MAX_AGE_S else None
 
     # ---- for people
 
@@ -218,11 +220,11 @@ class NodeBook:
         """Return what the agents have reported, as plain JSON values."""
         alive = {node.spec.node_id for node in self._nodes.values()}
         pace = None
-        if self._paced_group is not None:
+        if self._measured_group is not None:
             pace = self._pace.status(now) | {"step": self._steps}
         return {
-            "script": self._first.script if self._first is not None else "",
-            "started_at": self._first.started_at if self._first is not None else None,
+            "script": self._first_launch.script if self._first_launch is not None else "",
+            "started_at": self._first_launch.started_at if self._first_launch is not None else None,
             "connected": len(self._nodes),
             "is_stopped": self.is_stopped,
             "last_stall": self.last_stall,
@@ -233,24 +235,27 @@ class NodeBook:
 
     def _row(self, group: _Group, alive: set[str], now: float) -> dict[str, object]:
         fresh = {link: self._fresh_news(link, now) for link in group.links}
-        told = {link: news for link, news in fresh.items() if news is not None}
-        stalls = {link: news.stall for link, news in told.items() if news.stall is not None}
+        news_by_link = {link: news for link, news in fresh.items() if news is not None}
+        stalls = {link: news.stall for link, news in news_by_link.items() if news.stall is not None}
         ended = group.ended if not group.links else None
         return {
             "command": group.launched.command,
             "can_restart": bool(group.links) or not alive.isdisjoint(group.ended_on),
-            "step": max((news.steps for news in told.values()), default=None),
-            "stall": self._combined(stalls, has_several=len(group.links) > 1) if stalls else None,
+            "step": max((news.steps for news in news_by_link.values()), default=None),
+            "stall": self._group_stall(stalls, has_several_nodes=len(group.links) > 1)
+            if stalls
+            else None,
             "exit_code": ended.exit_code if ended is not None else None,
             "why": ended.why if ended is not None else "",
         }
 
-    def _combined(self, stalls: dict[int, Stall], *, has_several: bool) -> dict[str, object]:
+    def _group_stall(
+        self, stalls: dict[int, Stall], *, has_several_nodes: bool
+    ) -> dict[str, object]:
         """Return the stall of a group, as reported by the node that is most to blame."""
         link = _most_to_blame(stalls)
         stall = stalls[link]
-        # `excluded_as` is the name of the node's machine, or else the node's id.
-        on_node = f"on {self._nodes[link].spec.excluded_as}, " if has_several else ""
+        on_node = f"on {self._nodes[link].spec.machine_name}, " if has_several_nodes else ""
         others = [other.stacks for other in stalls.values() if other is not stall]
         return {
             "for_s": round(max(other.for_s for other in stalls.values()), 1),
@@ -270,10 +275,9 @@ def _most_to_blame(stalls: dict[int, Stall]) -> int:
     for stall in stalls.values():
         ranks_at[stall.line] += stall.ranks
 
-    def innocence(link: int) -> tuple[bool, bool, int]:
+    def blame_order(link: int) -> tuple[bool, bool, int]:
         stall = stalls[link]
-        # `line` is "" if the ranks only wait for others. `is_busy` means that a rank still moves
-        # through its code, or reads or writes.
-        return not stall.line, not stall.is_busy, ranks_at[stall.line]
+        only_waits = not stall.line
+        return only_waits, not stall.is_busy, ranks_at[stall.line]
 
-    return min(stalls, key=innocence)
+    return min(stalls, key=blame_order)

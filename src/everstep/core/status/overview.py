@@ -1,6 +1,6 @@
 """The raw status of a job: its quorum, its failure round, and each process with its last recovery.
 
-A *recovery* is a joiner's fetch of the live state from other members, its *donors*. summary.py
+A recovery is a joiner's fetch of the live state from other members, its donors. summary.py
 turns the raw status into what people are shown.
 """
 
@@ -17,7 +17,7 @@ from everstep.core.types import BoundedDict, MemberId, Phase
 # The latest recovery is kept for this many members. The one that began first is dropped first.
 MEMBERS_MAX = 10_000
 # Counters of a RecoveryReport, each with the event that is published whenever it doubles.
-COUNTS = (
+COUNTER_EVENTS = (
     ("retries", EventKind.RECOVERY_RETRIED),
     ("digest_errors", EventKind.RECOVERY_DIGEST_ERROR),
 )
@@ -50,7 +50,7 @@ class RecoveryBook:
         elif report.quorum_id < before.quorum_id or before.outcome is not RecoveryOutcome.FETCHING:
             return []
         self._reports[member] = report
-        for name, kind in COUNTS:
+        for name, kind in COUNTER_EVENTS:
             # The bit length grows when a count reaches 1, 2, 4, 8 and so on.
             has_doubled = getattr(report, name).bit_length() > getattr(before, name).bit_length()
             if has_doubled:
@@ -123,7 +123,7 @@ def overview(
     peers = list(roster.peers())
     rows = []
     for peer in peers:
-        row = _row(peer, _standing(peer, state, joiners), now)
+        row = _row(peer, _peer_state(peer, state, joiners), now)
         row["recovery"] = recoveries.status(peer.member)
         rows.append(row)
     return {
@@ -140,12 +140,12 @@ def overview(
     }
 
 
-def _row(peer: Peer, standing: str, now: float) -> dict[str, object]:
+def _row(peer: Peer, peer_state: str, now: float) -> dict[str, object]:
     beat = peer.heartbeat
     return {
         "replica_id": peer.member.replica_id,
         "incarnation": peer.member.incarnation,
-        "state": standing,
+        "state": peer_state,
         "host": peer.hello.store.rpartition(":")[0],
         "connected": peer.link is not None,
         "heard_s_ago": round(max(0.0, now - peer.heard_at), 3),
@@ -167,7 +167,7 @@ def _row(peer: Peer, standing: str, now: float) -> dict[str, object]:
     }
 
 
-def _standing(peer: Peer, state: JobState, joiners: Collection[MemberId]) -> str:
+def _peer_state(peer: Peer, state: JobState, joiners: Collection[MemberId]) -> str:
     if peer.member in state.suspects:
         return "suspect"
     if state.is_current(peer.member):

@@ -21,14 +21,14 @@ Job = Mapping[str, Any]
 
 
 def of_group(
-    record: GroupRecord, member: Job | None, told: Job, restart: Advice | None, at: float
+    record: GroupRecord, member: Job | None, agent_report: Job, restart: Advice | None, at: float
 ) -> dict[str, object]:
     """Return the entries to override in a group's row if it stands still, and otherwise {}.
 
-    `told` is what its agents have reported. `restart` is the command that restarts it, if any.
+    `restart` is the command that restarts the group, if there is one.
     """
     remedy = advice("`", restart, "` starts it again") if restart else ("start its process again",)
-    stall = told.get("stall")
+    stall = agent_report.get("stall")
     if stall is not None and _is_hang(stall):
         return {
             "state": "stalled",
@@ -45,8 +45,9 @@ def of_group(
     steps = "its first steps" if member["steps"] < STEPS_ENOUGH else "a step"
     if member["activity_s"] < FIRST_STEPS_S:
         return {"why": f"it is in {steps}", "next": "it joins the others when it is through"}
+    where = _place_clause(member, ", ")
     return {
-        "why": f"it hangs in {steps}{_at(member, ', ')}, for {member['activity_s']:.0f} s so far",
+        "why": f"it hangs in {steps}{where}, for {member['activity_s']:.0f} s so far",
         **as_entries(
             advice("if it only compiles there, it joins when that is done. Else ", remedy)
         ),
@@ -59,17 +60,20 @@ def who_holds_up(job: Job) -> str:
     busy = [row for row in members if row["activity"] != "waiting"]
     if not busy:
         return ""
-    name = busy[0]["replica_id"]
-    where = _at(busy[0], " ") + (f" (in {busy[0]['section']})" if busy[0]["section"] else "")
+    culprit = busy[0]
+    name = culprit["replica_id"]
+    where = _place_clause(culprit, " ")
+    if culprit["section"]:
+        where += f" (in {culprit['section']})"
     if len(busy) < len(members):
         return f": the others wait for group {name}{where}"
-    return f": group {name} is{where}" if busy[0].get("place") else ""
+    return f": group {name} is{where}" if culprit.get("place") else ""
 
 
 def of_plain_job(job: Job) -> tuple[str, str]:
     """Return the state of a job whose script has no Manager, and the reason for it."""
     agents = job.get("agents", {})
-    stalls = [told["stall"] for told in agents.get("groups", {}).values() if told["stall"]]
+    stalls = _stalls(job)
     if hangs := [stall for stall in stalls if _is_hang(stall)]:
         return "stalled", _sentence(hangs[0])
     if stalls:
@@ -78,7 +82,8 @@ def of_plain_job(job: Job) -> tuple[str, str]:
         return "not training", "no `everstep run` of this job is connected any more"
     # The rendezvous are listed by group. In a job without groups, all nodes meet in the one for "".
     world = job["rendezvous"].get("")
-    if agents.get("groups") and world and world["stage"] == "forming" and not world["closed"]:
+    is_forming = world and world["stage"] == "forming" and not world["closed"]
+    if agents.get("groups") and is_forming:
         return "waiting", f"the workers start again when enough nodes are here; {world['here']} are"
     return "running", ""
 
@@ -94,8 +99,7 @@ def is_busy(state: str, job: Job) -> bool:
     if state == "not training":
         # Nobody has come yet.
         return not job.get("agents", {}).get("groups") and job["pace"]["step_s_ago"] is None
-    stalls = [told["stall"] for told in job.get("agents", {}).get("groups", {}).values()]
-    if any(stall["is_busy"] for stall in stalls if stall):
+    if any(stall["is_busy"] for stall in _stalls(job)):
         return True
     return any(map(_may_take_long, _members(job)))
 
@@ -112,14 +116,20 @@ def _may_take_long(member: Job) -> bool:
     return is_warming_up or bool(member["section"]) or member["activity"] != "computing"
 
 
+def _stalls(job: Job) -> list[Job]:
+    """Return the stalls that agents report, at most one for each group."""
+    reports = job.get("agents", {}).get("groups", {}).values()
+    return [report["stall"] for report in reports if report["stall"]]
+
+
 def _members(job: Job) -> list[Job]:
     return [
         row for row in job["members"] if row["connected"] and row["state"] in ("member", "leaving")
     ]
 
 
-def _at(member: Job, joint: str) -> str:
-    return f"{joint}at {member['place']}" if member.get("place") else ""
+def _place_clause(member: Job, separator: str) -> str:
+    return f"{separator}at {member['place']}" if member.get("place") else ""
 
 
 def _is_hang(stall: Job) -> bool:

@@ -20,7 +20,7 @@ from everstep.core.commands import option_words
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status import standstill
 from everstep.core.status.advice import Advice, advice, as_entries, restart_command
-from everstep.core.status.chronicle import WELL, Chronicle, GroupRecord, GroupState
+from everstep.core.status.chronicle import WELL_STATES, Chronicle, GroupRecord, GroupState
 from everstep.core.status.condition import condition
 from everstep.core.status.ledger import JobTime
 from everstep.core.types import natural_key
@@ -31,9 +31,9 @@ TIMELINE_MAX = 30
 # the usual duration of a step.
 STALLED_S = 10.0
 STALLED_FACTOR = 10.0
-DEAD = (GroupState.FAILED, GroupState.RESTARTING)
+DEAD_STATES = (GroupState.FAILED, GroupState.RESTARTING)
 # These are the counters of a recovery, each with the words that people see.
-COUNTS = (("retries", "retries"), ("digest_errors", "digest errors"))
+RECOVERY_COUNTERS = (("retries", "retries"), ("digest_errors", "digest errors"))
 
 # This is one of the `jobs` in /api/v1/status, or a row of it.
 Job = Mapping[str, Any]
@@ -50,51 +50,46 @@ def summary(
     present = {row["replica_id"]: row for row in job["members"] if row["connected"]}
     missed = {row["group"]: row for row in job["missed"]}
     # The events do not tell everything, so correct the chronicle's states from the raw status.
-    chronicle.agree(_known_states(job, present, chronicle), at)
+    chronicle.reconcile(_known_states(job, present, chronicle), at)
     # The groups in trouble come first, so that the cut at `rows_max` keeps them.
-    records = sorted(_groups_of(chronicle), key=lambda r: (r.state in WELL, natural_key(r.name)))
+    records = sorted(
+        _groups_of(chronicle), key=lambda r: (r.state in WELL_STATES, natural_key(r.name))
+    )
     shown = sorted(records[:rows_max], key=lambda r: natural_key(r.name))
-    rows = [_row(record, present.get(record.name), job_id, job) for record in shown]
-    for row, record in zip(rows, shown, strict=True):
+    rows = []
+    for record in shown:
+        member = present.get(record.name)
+        row = _row(record, member, job_id, job)
         if record.name in missed:
-            row |= _of_a_missed_group(missed[record.name], record, job, at)
-        elif why_out := present.get(record.name, {}).get("kept_out_for"):
-            row |= {"why": why_out, **as_entries(("it waits; the job goes on without it",))}
+            row |= _missed_group_entries(missed[record.name], record, job, at)
+        elif member is not None and (why_kept_out := member.get("kept_out_for")):
+            row |= {"why": why_kept_out, **as_entries(("it waits; the job goes on without it",))}
         else:
-            told = _told_by_agents(job, record.name)
-            restart = restart_command(job_id, record.name) if told.get("can_restart") else None
-            row |= standstill.of_group(record, present.get(record.name), told, restart, at)
+            report = _agent_report(job, record.name)
+            restart = restart_command(job_id, record.name) if report.get("can_restart") else None
+            row |= standstill.of_group(record, member, report, restart, at)
+        rows.append(row)
     # Groups in these states do not count as wanted. RUNNING workers belong to no replica group.
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
-    word, why = _job_state(job, records, training)
+    state, why = _job_state(job, records, training)
     pace = dict(_pace_of(job))
     del pace["history"]
-    time = JobTime(**pace.pop("time"))
+    job_time = JobTime(**pace.pop("time"))
     # The time since the last step counts as lost only while the job stands still.
-    until = time.until if word in ("training", "finished") else at
-    goodput = None
-    lost = {}
-    wall_s = 0.0
-    if time.began_at:
-        wall_s = max(0.0, until - time.began_at)
-        goodput = round(time.goodput(until), 4)
-        lost = {cause: round(part, 4) for cause, part in time.lost(until).items()}
+    until = job_time.until if state in ("training", "finished") else at
     newest_incidents = list(reversed(chronicle.incidents))[:INCIDENTS_MAX]
-    found = {
+    entries = {
         "job": job_id,
         "at": round(at, 3),
-        "state": word,
+        "state": state,
         "why": why,
         "slow": [{"group": name, "why": why_slow} for name, why_slow in job["slow"].items()],
         "training": training,
-        "wanted": max(len(wanted), job["expected_groups"]) if word != "finished" else 0,
-        "goodput": goodput,
-        "lost": lost,
-        "wall_s": round(wall_s, 1),
-        "lost_s": round(wall_s * (1 - time.goodput(until)), 1),
-        "is_busy": standstill.is_busy(word, job),
+        "wanted": max(len(wanted), job["expected_groups"]) if state != "finished" else 0,
+        **_goodput_entries(job_time, until),
+        "is_busy": standstill.is_busy(state, job),
         "resumed": msgspec.to_builtins(chronicle.resumed),
         **pace,
         "known": len(records),
@@ -112,14 +107,27 @@ def summary(
         ],
         "incidents_since": chronicle.began_at,
     }
-    return found | condition(found, job, {record.state for record in records})
+    return entries | condition(entries, job, {record.state for record in records})
+
+
+def _goodput_entries(job_time: JobTime, until: float) -> dict[str, object]:
+    if not job_time.began_at:
+        return {"goodput": None, "lost": {}, "wall_s": 0.0, "lost_s": 0.0}
+    wall_s = max(0.0, until - job_time.began_at)
+    goodput = job_time.goodput(until)
+    return {
+        "goodput": round(goodput, 4),
+        "lost": {cause: round(part, 4) for cause, part in job_time.lost(until).items()},
+        "wall_s": round(wall_s, 1),
+        "lost_s": round(wall_s * (1 - goodput), 1),
+    }
 
 
 def _pace_of(job: Job) -> Job:
     """Return the pace that members report or, for a script without a Manager, that agents see."""
     seen_by_agents: Job | None = job.get("agents", {}).get("pace")
-    is_of_members = job["pace"]["step_s_ago"] is not None
-    return job["pace"] if is_of_members or seen_by_agents is None else seen_by_agents
+    members_report_it = job["pace"]["step_s_ago"] is not None
+    return job["pace"] if members_report_it or seen_by_agents is None else seen_by_agents
 
 
 def history(job: Job) -> object:
@@ -127,10 +135,10 @@ def history(job: Job) -> object:
     return _pace_of(job)["history"]
 
 
-def _told_by_agents(job: Job, name: str) -> Job:
+def _agent_report(job: Job, name: str) -> Job:
     """Return what the group's agents have reported (node_book.py), which may be nothing."""
-    told: Job = job.get("agents", {}).get("groups", {}).get(name, {})
-    return told
+    report: Job = job.get("agents", {}).get("groups", {}).get(name, {})
+    return report
 
 
 def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
@@ -142,7 +150,7 @@ def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
     records = list(chronicle.groups.values())
     if len(records) == 1:
         return records
-    return [it for it in records if it.name or it.state is not GroupState.FINISHED]
+    return [record for record in records if record.name or record.state is not GroupState.FINISHED]
 
 
 def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, GroupState]:
@@ -151,11 +159,11 @@ def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, Gro
     states: dict[str, GroupState | None] = {}
     for name in missed:
         # If the events show the group as dead, keep that state, which tells more than SILENT.
-        if name not in chronicle.groups or chronicle.groups[name].state not in DEAD:
+        if name not in chronicle.groups or chronicle.groups[name].state not in DEAD_STATES:
             states[name] = GroupState.SILENT
-    for name, told in job.get("agents", {}).get("groups", {}).items():
+    for name, report in job.get("agents", {}).get("groups", {}).items():
         if name in chronicle.groups and name not in missed:
-            states[name] = _state_by_agents(told, chronicle.groups[name].state)
+            states[name] = _state_by_agents(report, chronicle.groups[name].state)
     for row in job["strangers"]:
         is_rival = job["choice"] and row.get("is_training")
         states[row["group"]] = GroupState.RIVAL if is_rival else GroupState.WAITING
@@ -165,18 +173,20 @@ def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, Gro
     return {name: state for name, state in states.items() if state is not None}
 
 
-def _state_by_agents(told: Job, by_events: GroupState) -> GroupState | None:
+def _state_by_agents(report: Job, by_events: GroupState) -> GroupState | None:
     """Return a group's state by its agents' reports, or None to keep the state `by_events`."""
-    if told["exit_code"] is None:
-        # If agents see steps but the events show none, the script is *plain*: it has no Manager.
-        is_plain = told["step"] is not None and by_events is GroupState.STARTING
-        return GroupState.RUNNING if is_plain else None
+    if report["exit_code"] is None:
+        # If agents see steps but the events show none, the script has no Manager.
+        lacks_manager = report["step"] is not None and by_events is GroupState.STARTING
+        return GroupState.RUNNING if lacks_manager else None
     if by_events in (GroupState.FINISHED, GroupState.LEFT, GroupState.FAILED):
         return None
-    return GroupState.LEFT if told["exit_code"] in (CODE_OK, CODE_DRAINED) else GroupState.FAILED
+    return GroupState.LEFT if report["exit_code"] in (CODE_OK, CODE_DRAINED) else GroupState.FAILED
 
 
-def _of_a_missed_group(missed: Job, record: GroupRecord, job: Job, at: float) -> dict[str, object]:
+def _missed_group_entries(
+    missed: Job, record: GroupRecord, job: Job, at: float
+) -> dict[str, object]:
     """Return what a group's row says while the job waits for that group."""
     why = "it may hold the job's state, so the job waits for it"
     row: dict[str, object] = {
@@ -229,16 +239,16 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str
 def stall_of_members(job: Job) -> str:
     """Say for how long and where the members stand still, or return "" if they step as usual."""
     silence_s = job["pace"]["step_s_ago"]
-    usual = job["pace"]["usual_steps_per_s"]
-    usual_steps_s = STALLED_FACTOR / usual if usual else 0.0
-    if silence_s is None or silence_s <= max(STALLED_S, usual_steps_s):
+    usual_steps_per_s = job["pace"]["usual_steps_per_s"]
+    learned_limit_s = STALLED_FACTOR / usual_steps_per_s if usual_steps_per_s else 0.0
+    if silence_s is None or silence_s <= max(STALLED_S, learned_limit_s):
         return ""
     return f"no step for {silence_s:.0f} s{standstill.who_holds_up(job)}"
 
 
 def _has_agent(record: GroupRecord, job: Job) -> bool:
-    found = job["rendezvous"].get(record.name)
-    return found is not None and found["nodes"] > 0 and not found["closed"]
+    rendezvous = job["rendezvous"].get(record.name)
+    return rendezvous is not None and rendezvous["nodes"] > 0 and not rendezvous["closed"]
 
 
 def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict[str, object]:
@@ -248,12 +258,12 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
     doing = ""
     if member is not None:
         doing = member["section"] or member["activity"]
-    told = _told_by_agents(job, record.name)
-    step = told.get("step") or record.step
+    report = _agent_report(job, record.name)
+    step = report.get("step") or record.step
     return {
         "name": record.name,
         "state": record.state.value,
-        "is_well": record.state in WELL,
+        "is_well": record.state in WELL_STATES,
         "since": round(record.since, 3),
         "host": host,
         # Show the job's step for all groups that train. They are at the same step, but their own
@@ -267,10 +277,10 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
         "log": record.log,
         "has_last_words": bool(record.last_words),
         "has_agent": _has_agent(record, job),
-        "can_restart": bool(told.get("can_restart")),
-        "is_given_up": record.state is GroupState.FAILED and told.get("exit_code") is not None,
+        "can_restart": bool(report.get("can_restart")),
+        "is_given_up": record.state is GroupState.FAILED and report.get("exit_code") is not None,
         "why": _why(record, job),
-        **as_entries(_how_to_start(record, job_id, job) or (_next(record, member, job),)),
+        **as_entries(_how_to_start(record, job_id, job) or (_what_next(record, member, job),)),
         "turns": [
             [round(at, 1), state.value] for at, state in list(record.timeline)[-TIMELINE_MAX:]
         ],
@@ -303,28 +313,28 @@ def _why(record: GroupRecord, job: Job) -> str:
         case GroupState.RECOVERING:
             return "it copies the model's state from the groups that train"
         case GroupState.LEAVING | GroupState.LEFT:
-            return _told_by_agents(job, record.name).get("why") or "it was asked to leave"
+            return _agent_report(job, record.name).get("why") or "it was asked to leave"
     return ""
 
 
 def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     """Return advice on how to start a failed group, if it is given up or its agent is gone."""
-    told = _told_by_agents(job, record.name)
+    report = _agent_report(job, record.name)
     if record.state is not GroupState.FAILED:
         return None
-    # `record.then` says what the agent does about the failure. It is "" until the agent reports it.
-    if not record.then:
-        if not told or _has_agent(record, job):
+    has_agent_reported = bool(record.agent_action)
+    if not has_agent_reported:
+        if not report or _has_agent(record, job):
             return None
         gone = "no `everstep run` looks after it: if nothing else starts it again, run this"
-        return advice(gone, " on its node or on another: `", told["command"], "`")
+        return advice(gone, " on its node or on another: `", report["command"], "`")
     options = option_words(rdzv_id=job_id, replica_group_id=record.name)
-    command = told.get("command") or ("everstep run ", f" {options} SCRIPT")
+    command = report.get("command") or ("everstep run ", f" {options} SCRIPT")
     then: Advice = ("Then",)
-    if told.get("can_restart"):
+    if report.get("can_restart"):
         then = advice("Then run `", restart_command(job_id, record.name), "`. Or")
     return advice(
-        f"`everstep run` does not start it again ({record.then}). Fix the cause. ",
+        f"`everstep run` does not start it again ({record.agent_action}). Fix the cause. ",
         then,
         ", a minute after the failure or later, run there or on another node: `",
         command,
@@ -332,7 +342,7 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     )
 
 
-def _next(record: GroupRecord, member: Job | None, job: Job) -> str:
+def _what_next(record: GroupRecord, member: Job | None, job: Job) -> str:
     """Return what happens next to the group by itself, or what the operator should do."""
     match record.state:
         case GroupState.FAILED if _has_agent(record, job):
@@ -343,7 +353,7 @@ def _next(record: GroupRecord, member: Job | None, job: Job) -> str:
                 "command that started it again, on its node or on another"
             )
         case GroupState.RESTARTING:
-            return f"`everstep run` starts it again: {record.then}"
+            return f"`everstep run` starts it again: {record.agent_action}"
         case GroupState.SILENT:
             return "if it does not answer, the others go on without it"
         case GroupState.STARTING:
@@ -375,5 +385,5 @@ def progress(recovery: Mapping[str, Any]) -> str:
         f"{mb_per_s:.0f} MB/s",
         f"from {donors}",
     ]
-    words += [f"{label} {recovery[name]}" for name, label in COUNTS if recovery[name]]
+    words += [f"{label} {recovery[name]}" for name, label in RECOVERY_COUNTERS if recovery[name]]
     return ", ".join(words)
