@@ -3,7 +3,7 @@
 import select
 import socket
 
-from everstep.collectives.gloo_epoll import leave_alone
+from everstep.collectives.gloo_epoll import stop_polling
 from everstep.collectives.sockets import OpenSocket, open_sockets
 
 
@@ -23,7 +23,7 @@ def test_an_epoll_no_longer_reports_a_socket_that_it_is_to_leave_alone_and_its_o
         other_far.send(b"x")
         left.shutdown(socket.SHUT_RD)
         assert {fd for fd, _ in poll.poll(0)} == {left.fileno(), other.fileno()}
-        leave_alone([_opened(left)])
+        stop_polling([_opened(left)])
         assert poll.poll(0) == [(other.fileno(), select.EPOLLIN)]
         far.close()
         poll.poll(0)  # may say that it was closed
@@ -36,5 +36,5 @@ def test_an_epoll_whose_owner_has_removed_the_socket_stays_as_it_is() -> None:
     left, far = socket.socketpair()
     with left, far, select.epoll() as poll:
         poll.register(far, select.EPOLLOUT)
-        leave_alone([_opened(left)])
+        stop_polling([_opened(left)])
         assert poll.poll(0) == [(far.fileno(), select.EPOLLOUT)]

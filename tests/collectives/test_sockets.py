@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from everstep.collectives.sockets import (
     OpenSocket,
-    find_lasting,
+    find_without_duplicates,
     has_peer_gone,
     is_open,
     open_sockets,
@@ -49,6 +49,8 @@ def test_a_duplicate_through_which_somebody_looks_is_not_taken_for_a_connection(
         looking = os.dup(here.fileno())
         done = threading.Timer(0.02, os.close, (looking,))
         done.start()
-        found = find_lasting(lambda ends: ends.local == here.getsockname(), open_sockets() - before)
+        found = find_without_duplicates(
+            lambda ends: ends.local == here.getsockname(), open_sockets() - before
+        )
         done.join()
     assert found == [known]

@@ -9,7 +9,13 @@ import pytest
 import torch
 
 from everstep.collectives.sockets import Ends, ends_of, find_sockets
-from everstep.collectives.store import ENDED_KEPT, PURPOSE, HostedStore, StoreClient, connect_store
+from everstep.collectives.store import (
+    FAILED_GATHERINGS_KEPT,
+    PURPOSE,
+    HostedStore,
+    StoreClient,
+    connect_store,
+)
 from everstep.collectives.torch_private import queue_backward_callback
 from everstep.core.types import host_and_port, joined
 from everstep.errors import PeerLost, StepInterrupted
@@ -166,7 +172,7 @@ def test_a_rank_or_size_that_does_not_fit_is_dropped(
 
 
 def test_what_is_remembered_of_broken_meetings_is_bounded(hosted: HostedStore) -> None:
-    for n in range(ENDED_KEPT + 50):
+    for n in range(FAILED_GATHERINGS_KEPT + 50):
         client = client_of(hosted)
         with pytest.raises(PeerLost):
             client.gather(f"k{n}", 0, 2, b"", 0.0)

@@ -1,15 +1,12 @@
 """The reconfigurable process group over Gloo, for tensors on the CPU.
 
-Each quorum has a Gloo group of its own, which is built on a helper thread. To abort the group, we
-*condemn* it, so that no more operations start, and *cut* it, which *severs* (shuts down) its
-sockets. Later the group is freed completely. rebuilt.py describes these stages.
+Each quorum has a Gloo group of its own. rebuilt.py describes how it is built and how it ends.
 
-The sockets must be severed because Gloo's own abort does nothing. torch does not expose them, so we
-have to find them. Each group listens on a port of its own, and the members exchange these ports
-through the store. Every connection of the group was either accepted at our port or leads to a
-peer's port. So the group's sockets are known exactly, whatever else the process opens.
-
-Each group also has *wires*: plain TCP connections that carry the votes on steps (wires.py).
+Gloo's own abort does nothing, so we abort a group by severing its sockets with `shutdown()`. torch
+does not expose them, so we have to find them. Each group listens on a port of its own, and the
+members exchange these ports through the store. Every connection of the group was either accepted at
+our port or leads to a peer's port. So the group's sockets are known exactly, whatever else the
+process opens.
 """
 
 import contextlib
@@ -25,7 +22,7 @@ import msgspec
 from torch import Tensor
 
 from everstep.collectives import torch_private
-from everstep.collectives.gloo_epoll import leave_alone
+from everstep.collectives.gloo_epoll import stop_polling
 from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
 from everstep.collectives.rebuilt import QuorumGroup, RebuiltProcessGroup
 from everstep.collectives.sockets import (
@@ -33,12 +30,12 @@ from everstep.collectives.sockets import (
     OpenSocket,
     close_on_exec,
     ends_of,
-    find_lasting,
     find_sockets,
+    find_without_duplicates,
     has_peer_gone,
     is_open,
     knock,
-    open_recognised,
+    open_and_identify,
     open_sockets,
     route_to,
     sever,
@@ -54,7 +51,7 @@ WAIT_SLICE = timedelta(milliseconds=20)
 # time it is given up: it keeps its tensor, and the member goes on without it.
 GIVE_UP_AFTER_S = 0.05
 # How long `take_down` waits for the group's operations. Training does not wait for it meanwhile.
-SETTLE_TIMEOUT_S = 1.0
+TAKE_DOWN_TIMEOUT_S = 1.0
 # How long a severed connection stays open, since peers keep sending until they learn of the abort.
 LINGER_S = 0.1
 # A member that has its result may leave while what it sent is still on its way to the others. So a
@@ -75,7 +72,7 @@ class _Introduction(msgspec.Struct, frozen=True, array_like=True):
     # The value that Gloo has set in its store for the other ranks.
     gloo: bytes
     votes: VotePort
-    # The bytes that this member passed to `configure`, for all other members to receive.
+    # The payload that this member passed to `configure`.
     said: bytes
 
 
@@ -100,53 +97,53 @@ class GlooWork:
     def __init__(self, group: "GlooGroup", work: torch_private.TorchWork) -> None:
         self._group = group
         self._work: torch_private.TorchWork | None = work
-        # A function that creates the exception for `wait` to raise. A stored exception would keep
-        # its traceback, whose frames keep this object and the whole training step (the loss and its
-        # graph) alive until the garbage collector finds the cycle.
-        self._failure: Callable[[], BaseException] | None = None
+        # The exception is made anew each time. A stored one would keep its traceback, whose frames
+        # keep this object and the whole training step (the loss and its graph) alive until the
+        # garbage collector finds the cycle.
+        self._make_error: Callable[[], BaseException] | None = None
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
         work = self._work
         if work is not None:
-            while not self._has_ended(work, WAIT_SLICE):
+            while not self._wait_for_end(work, WAIT_SLICE):
                 if self._group.is_given_up():
                     raise self._group.failure()
                 meanwhile()
-        if self._failure is not None:
-            raise self._failure()
+        if self._make_error is not None:
+            raise self._make_error()
 
     def is_completed(self) -> bool:
         work = self._work
         return work is None or work.is_completed()
 
-    def unended(self) -> torch_private.TorchWork | None:
+    def running_work(self) -> torch_private.TorchWork | None:
         """Return torch's Work if the operation is still running, and otherwise None."""
         return None if self.is_completed() else self._work
 
-    def settle(self, deadline: float) -> bool:
+    def wait_until(self, deadline: float) -> bool:
         """Wait without raising. Return False if the operation has not ended by `deadline`."""
         work = self._work
-        while work is not None and not self._has_ended(work, WAIT_SLICE):
+        while work is not None and not self._wait_for_end(work, WAIT_SLICE):
             if time.monotonic() >= deadline:
                 return False
         return True
 
-    def _has_ended(self, work: torch_private.TorchWork, timeout: timedelta) -> bool:
+    def _wait_for_end(self, work: torch_private.TorchWork, timeout: timedelta) -> bool:
         """Wait up to `timeout`, and return whether the operation has ended, even with an error.
 
         After False, Gloo's thread may still write to the tensor, and the outcome is not yet known.
         """
         if _error_of(work, timeout) is not None:
             if not work.is_completed():
-                self._group.watch()
+                self._group.check_connections()
                 return False
             # Our wait may have timed out just before the operation ended. A second wait tells
             # whether the operation itself has failed.
             error = _error_of(work, WAIT_SLICE)
             if error is not None:
                 # Record the error in the group now, since `wait` may never be called again.
-                self._group.lost_by(error)
-                self._failure = partial(self._group.lost_by, error)
+                self._group.record_error(error)
+                self._make_error = partial(self._group.record_error, error)
         # torch's Work holds on to the tensor, and to the group's sockets.
         self._work = None
         self._group.forget(self)
@@ -177,7 +174,7 @@ def free_parked() -> None:
         if all(work.is_completed() for work in works):
             with contextlib.suppress(ValueError):  # another thread was faster
                 _parked.remove(parked)
-                torch_private.free_at_last(gloo)
+                torch_private.undo_leak(gloo)
 
 
 class Alone:
@@ -222,13 +219,7 @@ class GlooProcessGroup(RebuiltProcessGroup):
 
 
 class GlooGroup(QuorumGroup[GlooWork]):
-    """The Gloo group of one quorum, and the sockets that belong to it.
-
-    These attributes come from the base class. `ended` is set when the build has ended, with or
-    without success. `is_severed` is True from `condemn` on, even before the sockets are cut.
-    `_client` is the build's connection to the store. `_pending` holds the operations that are not
-    yet known to have ended.
-    """
+    """The Gloo group of one quorum, and the sockets that belong to it."""
 
     def __init__(self, membership: Membership, bind_host: str | None, threads: int) -> None:
         super().__init__(membership)
@@ -239,29 +230,26 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self._gloo: torch_private.TorchGloo | None = None
         self._device: object = None
 
-        # The build fills these in: our listening socket and its address, each peer's rank by the
-        # address where it listens, and where each member accepts connections for votes.
-        self._listening: OpenSocket | None = None
-        self._listener: Address | None = None
-        self._peers: dict[Address, int] = {}
+        # The build fills these in. A peer's address is the one at which it listens.
+        self._listen_socket: OpenSocket | None = None
+        self._listen_address: Address | None = None
+        self._rank_by_address: dict[Address, int] = {}
         self._vote_ports: list[VotePort] = []
         # This list is complete once the group is built.
         self._connections: list[OpenSocket] = []
 
-        # `time.monotonic()` when `watch` first saw a closed connection.
-        self._closed_at: float | None = None
+        # Times are on the monotonic clock.
+        self._first_seen_closed_at: float | None = None
         self._cut_lock = threading.Lock()
-        # `time.monotonic()` at the first call of `cut`.
-        self._cut_at: float | None = None
-        # Whether `cut` has called `sockets.knock` to wake a build that waits for its peers.
-        self._has_knocked = False
-        # These duplicates keep the severed connections open until the timer `_linger` closes them.
+        self._first_cut_at: float | None = None
+        self._has_woken_build = False
+        # These duplicates keep the severed connections open until the timer `_linger_timer` closes them.
         self._duplicates: list[socket.socket] = []
-        self._linger: threading.Timer | None = None
+        self._linger_timer: threading.Timer | None = None
 
     @property
     def is_usable(self) -> bool:
-        return self._gloo is not None and not self.is_severed
+        return self._gloo is not None and not self.is_condemned
 
     def allreduce(self, tensor: Tensor, op: ReduceOp) -> GlooWork:
         return self._issue(lambda gloo: gloo.allreduce([tensor], _OPTIONS[op]))
@@ -276,10 +264,10 @@ class GlooGroup(QuorumGroup[GlooWork]):
     ) -> GlooWork:
         if self._gloo is None or self._failure is not None:
             raise self.failure()
-        return self._note(GlooWork(self, start(self._gloo)))
+        return self._add_pending(GlooWork(self, start(self._gloo)))
 
-    def lost_by(self, error: str) -> BaseException:
-        """Return the exception for an operation's error.
+    def record_error(self, error: str) -> BaseException:
+        """Record an operation's error, and return the exception to raise for it.
 
         After a transport error the group is unusable, and all later operations raise that error.
         """
@@ -288,61 +276,65 @@ class GlooGroup(QuorumGroup[GlooWork]):
         if "gloo/" not in error:
             return RuntimeError(error)
         if self._failure is None:
-            self._failure = self._translated(error)
+            self._failure = self._to_peer_lost(error)
         return self.failure()
 
     def cut(self, *, is_idle: bool = False) -> None:
         """Sever the sockets of a condemned group.
 
-        A group that is being built opens more sockets, so repeat this until the build has `ended`.
+        A group that is being built opens more sockets, so repeat this until `build_ended` is set.
         The connections of an idle group close at once. Otherwise they stay open for LINGER_S, so
         that the peers learn of the abort before their sends fail.
         """
         with self._cut_lock:
-            self._cut_at = self._cut_at or time.monotonic()
+            self._first_cut_at = self._first_cut_at or time.monotonic()
             if self.wires is not None:
                 self.wires.sever()
-            if self.ended.is_set():
+            if self.build_ended.is_set():
                 self._duplicates += sever(self._connections)
             else:
                 self._duplicates += sever(find_sockets(self._is_connection))
-                if self._listener is not None and self._peers and not self._has_knocked:
-                    self._has_knocked = True
-                    knock(self._listener, self._peers.values())
-            if self._client is not None:
-                self._client.sever()
+                self._wake_build_once()
+            if self._store_client is not None:
+                self._store_client.sever()
             if is_idle:
                 self._close_duplicates()
-            elif self._duplicates and self._linger is None:
+            elif self._duplicates and self._linger_timer is None:
                 linger = threading.Timer(LINGER_S, self._close_duplicates)
                 linger.daemon = True
                 linger.name = HELPER_NAME
                 linger.start()
-                self._linger = linger
+                self._linger_timer = linger
+
+    def _wake_build_once(self) -> None:
+        """Wake a build that waits for its peers to connect, and so has no socket to sever."""
+        if self._listen_address is not None and self._rank_by_address and not self._has_woken_build:
+            self._has_woken_build = True
+            knock(self._listen_address, self._rank_by_address.values())
 
     def _close_duplicates(self) -> None:
         while self._duplicates:
             self._duplicates.pop().close()
 
-    def watch(self) -> None:
+    def check_connections(self) -> None:
         """Abort the whole group if one of its connections has ended.
 
         Operations call this while they wait. Gloo itself fails only the operations that wait on
         the closed connection, and not always even those (see GlooWork).
         """
-        if self.is_severed or self.wires is None:
+        if self.is_condemned or self.wires is None:
             return
         if not all(map(is_open, self._connections)):
             grace_s = CLOSED_GRACE_S
         elif any(map(has_peer_gone, self._connections)):
             grace_s = GONE_GRACE_S
         else:
-            self._closed_at = None
+            self._first_seen_closed_at = None
             return
         now = time.monotonic()
-        if self._closed_at is None:
-            self._closed_at = now
-        elif now - self._closed_at >= grace_s:
+        if self._first_seen_closed_at is None:
+            self._first_seen_closed_at = now
+        elif now - self._first_seen_closed_at >= grace_s:
             rank = self.wires.who_left()
             who = "a member" if rank is None else f"rank {rank}"
             self.condemn(
@@ -352,8 +344,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
 
     def fds(self) -> list[int]:
         """List every socket of the group that is open now, including the listener."""
-        gloo_sockets = [self._listening] if self._listening is not None else []
-        if self.ended.is_set():
+        gloo_sockets = [self._listen_socket] if self._listen_socket is not None else []
+        if self.build_ended.is_set():
             gloo_sockets += self._connections
         else:
             gloo_sockets += find_sockets(self._is_connection)
@@ -361,26 +353,26 @@ class GlooGroup(QuorumGroup[GlooWork]):
         fds += [duplicate.fileno() for duplicate in self._duplicates]
         if self.wires is not None:
             fds += self.wires.fds()
-        if self._client is not None:
-            fds.append(self._client.fileno())
+        if self._store_client is not None:
+            fds.append(self._store_client.fileno())
         return [fd for fd in fds if fd >= 0]
 
-    def keep(self) -> None:
+    def leak_in_child(self) -> None:
         """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""
         if self._gloo is not None:
-            torch_private.keep_beyond_exit(self._gloo)
+            torch_private.leak_group(self._gloo)
 
     def drain(self, deadline: float) -> bool:
-        if self._cut_at is not None:
-            deadline = min(deadline, self._cut_at + GIVE_UP_AFTER_S)
+        if self._first_cut_at is not None:
+            deadline = min(deadline, self._first_cut_at + GIVE_UP_AFTER_S)
         return super().drain(deadline)
 
     def is_given_up(self) -> bool:
         """Return whether GIVE_UP_AFTER_S has passed since the cut, so that waits should end."""
         return (
-            self.is_severed
-            and self._cut_at is not None
-            and time.monotonic() >= self._cut_at + GIVE_UP_AFTER_S
+            self.is_condemned
+            and self._first_cut_at is not None
+            and time.monotonic() >= self._first_cut_at + GIVE_UP_AFTER_S
         )
 
     def take_down(self) -> None:
@@ -389,21 +381,21 @@ class GlooGroup(QuorumGroup[GlooWork]):
         That takes up to 20 ms without the GIL, and longer while an operation is stuck.
         """
         self.condemn()
-        if self._linger is None:
+        if self._linger_timer is None:
             self.cut(is_idle=not self._pending)
         # Wait for the operations. `self.drain` would stop waiting GIVE_UP_AFTER_S after the cut.
-        super().drain(time.monotonic() + SETTLE_TIMEOUT_S)
+        super().drain(time.monotonic() + TAKE_DOWN_TIMEOUT_S)
         with self._cut_lock:
-            linger = self._linger
+            linger = self._linger_timer
         if linger is not None:
             linger.join()
         self._close_duplicates()
-        unended = (pending.unended() for pending in tuple(self._pending))
-        stuck = [work for work in unended if work is not None]
+        running = (pending.running_work() for pending in tuple(self._pending))
+        stuck = [work for work in running if work is not None]
         if self._gloo is not None and stuck:
             # Gloo's device thread would poll the severed connections without a pause.
-            leave_alone(connection for connection in self._connections if is_open(connection))
-            torch_private.keep_beyond_exit(self._gloo)
+            stop_polling(connection for connection in self._connections if is_open(connection))
+            torch_private.leak_group(self._gloo)
             _parked.append((self._gloo, stuck))
         # Break the reference cycle with the operations. It would keep sockets and a thread alive.
         self._pending.clear()
@@ -411,15 +403,17 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self._gloo = None
         if self.wires is not None:
             self.wires.close()
-        self.after_build()
+        self.clean_up_build()
         free_parked()
 
     def _is_connection(self, ends: Ends) -> bool:
         """Return whether a socket with these ends is one of this group's connections."""
-        if ends.remote is None or self._listener is None:
+        if ends.remote is None or self._listen_address is None:
             return False
-        # It was either accepted at our port (an address is a host and a port), or leads to a peer.
-        return ends.local[1] == self._listener[1] or ends.remote in self._peers
+        _, local_port = ends.local
+        _, listening_port = self._listen_address
+        was_accepted = local_port == listening_port
+        return was_accepted or ends.remote in self._rank_by_address
 
     def _build(self) -> None:
         me = self.membership
@@ -428,12 +422,16 @@ class GlooGroup(QuorumGroup[GlooWork]):
             return
         host = self._bind_host or route_to(host_and_port(me.store))
         before = open_sockets()
-        self._meet_at_store()
+        self._connect_to_store()
         self._listen(host)
-        self._raise_if_severed()
+        self._raise_if_condemned()
         assert self.wires is not None
-        gloo = torch_private.connect_gloo(me, self._threads, self._device, self._meet)
-        self._connections = find_lasting(self._is_connection, among=open_sockets() - before)
+        gloo = torch_private.connect_gloo(
+            me, self._threads, self._device, self._exchange_introductions
+        )
+        self._connections = find_without_duplicates(
+            self._is_connection, among=open_sockets() - before
+        )
         close_on_exec(self._connections)
         self.wires.connect(self._vote_ports)
         self._gloo = gloo
@@ -443,39 +441,40 @@ class GlooGroup(QuorumGroup[GlooWork]):
             return ends.is_listening and ends.local[0] == host
 
         try:
-            self._device, self._listening = open_recognised(
+            self._device, self._listen_socket = open_and_identify(
                 lambda: torch_private.gloo_device(host), is_listener
             )
         except RuntimeError as error:
             raise ConfigError(
                 f"cannot listen on {host}; pass as bind_host an address of this machine: {error}"
             ) from None
-        ends = ends_of(self._listening)
+        ends = ends_of(self._listen_socket)
         assert ends is not None
-        self._listener = ends.local
+        self._listen_address = ends.local
 
-    def _meet(self, mine: bytes) -> list[bytes]:
+    def _exchange_introductions(self, gloo_value: bytes) -> list[bytes]:
         """Exchange introductions with all members, and return each one's Gloo value, by rank.
 
         Gloo connects only after this has returned. So the peers' addresses, by which `cut`
         recognises the group's connections, are known before any connection exists.
         """
-        assert self._listener is not None
+        assert self._listen_address is not None
         assert self.wires is not None
-        vote_port = self.wires.open(self._listener[0])
-        # So far, `said` holds only the bytes that this member has passed to `configure`.
-        own = _Introduction(joined(self._listener), mine, vote_port, self.said[0])
+        host, _ = self._listen_address
+        vote_port = self.wires.open(host)
+        (own_payload,) = self.payloads
+        own = _Introduction(joined(self._listen_address), gloo_value, vote_port, own_payload)
         members = list(map(_decode, self._gather("members", _encode(own))))
-        self._peers = {
+        self._rank_by_address = {
             host_and_port(member.address): rank
             for rank, member in enumerate(members)
             if rank != self.membership.rank
         }
         self._vote_ports = [member.votes for member in members]
-        self.said = [member.said for member in members]
+        self.payloads = [member.said for member in members]
         return [member.gloo for member in members]
 
-    def _translated(self, error: str) -> PeerLost:
+    def _to_peer_lost(self, error: str) -> PeerLost:
         # Keep the first line, without Gloo's `[file.cc:line]` prefix and its general advice.
         text = error.partition("\n")[0]
         text = re.sub(r"^\[[^\]]*\.cc:\d+\] ", "", text)

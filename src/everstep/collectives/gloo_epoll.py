@@ -38,7 +38,7 @@ class _Entry(msgspec.Struct, frozen=True):
     data: int
 
 
-def leave_alone(sockets: Iterable[OpenSocket]) -> None:
+def stop_polling(sockets: Iterable[OpenSocket]) -> None:
     """Stop every epoll of this process from reporting these sockets.
 
     Otherwise Gloo's thread would spin on a connection that it no longer reads, because an epoll
@@ -48,9 +48,9 @@ def leave_alone(sockets: Iterable[OpenSocket]) -> None:
     Each socket stays registered, with an empty event mask. Gloo unregisters it later, and would end
     the process if that failed.
     """
-    wanted = set(sockets)
+    to_mute = set(sockets)
     for entry in tuple(_entries()):
-        if entry.opened in wanted:
+        if entry.opened in to_mute:
             # An epoll reports errors and hang-ups even with an empty mask. EPOLLONESHOT makes it
             # do so only once.
             event = _Event(select.EPOLLONESHOT, entry.data)
@@ -72,10 +72,7 @@ def watched_by_gloo() -> list[OpenSocket]:
 
 
 def _entries() -> Iterator[_Entry]:
-    """Yield what each epoll of this process waits for.
-
-    /proc has a line for each entry: `tfd: 12 events: 19 data: 5639 pos:0 ino:723d4e sdev:9`.
-    """
+    """Yield what each epoll of this process waits for."""
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):  # closed since it was listed
             if os.readlink(f"/proc/self/fd/{name}") != "anon_inode:[eventpoll]":
@@ -83,7 +80,12 @@ def _entries() -> Iterator[_Entry]:
             with open(f"/proc/self/fdinfo/{name}") as info:
                 lines = [line for line in info if line.startswith("tfd:")]
             for line in lines:
-                words = line.replace(":", " ").split()
-                fields = dict(zip(words[::2], words[1::2], strict=False))
-                opened = OpenSocket(int(fields["tfd"]), int(fields["ino"], 16))
-                yield _Entry(int(name), opened, int(fields["events"], 16), int(fields["data"], 16))
+                yield _parse_entry(int(name), line)
+
+
+def _parse_entry(epoll_fd: int, line: str) -> _Entry:
+    """Parse a line of /proc such as `tfd: 12 events: 19 data: 5639 pos:0 ino:723d4e sdev:9`."""
+    words = line.replace(":", " ").split()
+    fields = dict(zip(words[::2], words[1::2], strict=False))
+    opened = OpenSocket(fd=int(fields["tfd"]), inode=int(fields["ino"], 16))
+    return _Entry(epoll_fd, opened, events=int(fields["events"], 16), data=int(fields["data"], 16))

@@ -17,9 +17,8 @@ sets the first two for the groups that are built here. If the script has made an
 that group's monitor would end the process too. So `everstep run` turns the monitor off in the
 environment of its workers.
 
-A *group* here is a communicator, not a replica group. Its base class is in rebuilt.py. It ends in
-stages: `condemn` stops new operations and sets `is_severed`, `cut` makes the running ones fail,
-`drain` waits until they no longer touch their tensors, and `take_down` frees the group.
+A group here is a communicator, not a replica group. rebuilt.py describes how it is built and how it
+ends.
 
 This has run on emulated GPUs only (docs/gpu.md).
 """
@@ -58,12 +57,13 @@ ABORT_TIMEOUT_S = 10.0
 ERROR_AFTER_S = 1.0
 # The pauses between polls of the GPU. We poll because an abort could not interrupt a wait that
 # blocks in CUDA.
-_PAUSES_S = (30e-6,) * 20 + (100e-6,) * 50
+_FIRST_PAUSES_S = (30e-6,) * 20 + (100e-6,) * 50
 _LONGEST_PAUSE_S = 500e-6
-_YES = ("1", "true", "t", "y", "yes")
-_REFUSED = {
-    "TORCH_NCCL_DESYNC_DEBUG": _YES,
-    "TORCH_NCCL_BLOCKING_WAIT": _YES,
+_ERROR_CHARS_MAX = 500
+_TRUE_VALUES = ("1", "true", "t", "y", "yes")
+_REFUSED_VALUES = {
+    "TORCH_NCCL_DESYNC_DEBUG": _TRUE_VALUES,
+    "TORCH_NCCL_BLOCKING_WAIT": _TRUE_VALUES,
     "TORCH_DISTRIBUTED_DEBUG": ("detail",),
 }
 _DTYPES = frozenset(
@@ -116,7 +116,8 @@ class NcclProcessGroup(RebuiltProcessGroup):
 
     def warm_up(self) -> None:
         if self.size > 1:
-            bucket = torch.zeros(WARM_UP_BYTES // 4, dtype=torch.float32, device=self._device)
+            length = WARM_UP_BYTES // torch.float32.itemsize
+            bucket = torch.zeros(length, dtype=torch.float32, device=self._device)
             self.allreduce(bucket).wait()
 
     @property
@@ -140,12 +141,12 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
         self._cpu = cpu
         self._cuda = cuda
 
-    def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
-        everybodys = self._cpu.configure(membership, said)
+    def configure(self, membership: Membership, payload: bytes = b"") -> list[bytes]:
+        payloads = self._cpu.configure(membership, payload)
         # NCCL cannot be interrupted while it connects. So it comes second, when the CPU group has
         # shown that all members are present.
         self._cuda.configure(membership)
-        return everybodys
+        return payloads
 
     def warm_up(self) -> None:
         self._cuda.warm_up()
@@ -198,7 +199,7 @@ def _warn_of_monitor(environ: Mapping[str, str]) -> None:
     Up to torch 2.14, an error in any NCCL group triggers the monitor thread of the first NCCL group
     that the process created.
     """
-    is_on = environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in _YES
+    is_on = environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in _TRUE_VALUES
     has_group = (
         torch.distributed.is_initialized() and "nccl" in torch.distributed.get_backend_config()
     )
@@ -211,7 +212,7 @@ def _warn_of_monitor(environ: Mapping[str, str]) -> None:
 
 def check_environment(environ: Mapping[str, str]) -> None:
     """Raise ConfigError for debugging variables that make a peer's death fatal to this process."""
-    for name, values in _REFUSED.items():
+    for name, values in _REFUSED_VALUES.items():
         if environ.get(name, "").lower() in values:
             raise ConfigError(
                 f"{name}={environ[name]} makes torch end this process, or wait for ever, "
@@ -284,30 +285,30 @@ class NcclWork:
     ) -> None:
         self._group = group
         self._work: torch_private.TorchWork | None = work  # holds the tensor
-        self._has_ended = has_ended
+        self._has_ended_on_gpu = has_ended
         # An abort ends kernels too. So the result is valid only if the operation was seen to have
         # ended before the abort began.
         self._is_valid = False
-        # `time.monotonic()` when torch first reported completion while the GPU had not finished.
-        self._completed_for_torch_at = 0.0
+        # When torch first reported completion although the GPU had not finished, or 0.
+        self._reported_complete_at = 0.0
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
-        if not self.settle(time.monotonic() + self._group.membership.timeout_s, meanwhile):
-            self._group.lose("a collective did not end in time")
-            if not self.settle(time.monotonic() + ABORT_TIMEOUT_S):
+        if not self.wait_until(time.monotonic() + self._group.membership.timeout_s, meanwhile):
+            self._group.fail_with("a collective did not end in time")
+            if not self.wait_until(time.monotonic() + ABORT_TIMEOUT_S):
                 self._group.give_up()
         if not self._is_valid:
             raise self._group.failure()
 
-    def settle(self, deadline: float, meanwhile: Callable[[], object] = nothing) -> bool:
+    def wait_until(self, deadline: float, meanwhile: Callable[[], object] = nothing) -> bool:
         """Wait, and return False if the operation has not ended by `deadline`.
 
         `meanwhile` is called repeatedly during a long wait. This raises only if `meanwhile` does.
         """
-        for pause_s in itertools.chain(_PAUSES_S, itertools.repeat(_LONGEST_PAUSE_S)):
+        for pause_s in itertools.chain(_FIRST_PAUSES_S, itertools.repeat(_LONGEST_PAUSE_S)):
             if self.is_completed():
                 return True
-            if time.monotonic() >= min(deadline, self._group.ends_by):
+            if time.monotonic() >= min(deadline, self._group.abort_deadline):
                 return False
             if pause_s == _LONGEST_PAUSE_S:
                 meanwhile()
@@ -319,27 +320,26 @@ class NcclWork:
         work = self._work
         if work is None:
             return True
-        # The order matters. `is_severed` is read after the GPU is asked: if it is still False, the
-        # operation has ended before any abort. `is_aborted` is read first: if it is set, `judge`
-        # has run and the abort is over, so `_is_valid` is final.
-        was_aborted = group.is_aborted.is_set()
-        if self._has_ended():
-            if not group.is_severed:
+        # Read this before asking the GPU. If the abort is over already, `_is_valid` is final.
+        was_aborted = group.abort_done.is_set()
+        if self._has_ended_on_gpu():
+            # Read this after asking the GPU. If it is False, the operation ended before any abort.
+            if not group.is_condemned:
                 self._is_valid = True
             if self._is_valid or was_aborted:
                 self._work = None
                 group.forget(self)
                 return True
         # torch also calls an operation completed after an error, while its kernel goes on waiting.
-        if not group.is_severed and work.is_completed():
-            self._completed_for_torch_at = self._completed_for_torch_at or time.monotonic()
-            if time.monotonic() > self._completed_for_torch_at + ERROR_AFTER_S:
-                group.lose("NCCL has met an error, which torch has written to its log")
+        if not group.is_condemned and work.is_completed():
+            self._reported_complete_at = self._reported_complete_at or time.monotonic()
+            if time.monotonic() > self._reported_complete_at + ERROR_AFTER_S:
+                group.fail_with("NCCL has met an error, which torch has written to its log")
         return False
 
-    def judge(self) -> None:
-        """Mark the result valid if the operation has ended. Call this just before the abort."""
-        if self._has_ended():
+    def mark_valid_if_ended(self) -> None:
+        """Keep a finished result. Call this just before the abort."""
+        if self._has_ended_on_gpu():
             self._is_valid = True
 
 
@@ -348,11 +348,10 @@ class NcclGroup(QuorumGroup[NcclWork]):
 
     def __init__(self, membership: Membership, gpu: Gpu) -> None:
         super().__init__(membership)
-        # This is set once the communicator is aborted. By then each result is known to be valid or
-        # not (see `NcclWork.judge`).
-        self.is_aborted = threading.Event()
-        # `cut` sets this deadline. An operation that has not ended by then never will.
-        self.ends_by = math.inf
+        # Once this is set, each result is known to be valid or not.
+        self.abort_done = threading.Event()
+        # `cut` sets this. An operation that has not ended by then never will.
+        self.abort_deadline = math.inf
         self._gpu = gpu
         self._nccl: torch_private.TorchNccl | Alone | None = None
         self._is_connected = False
@@ -365,7 +364,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
 
     @property
     def is_usable(self) -> bool:
-        return self._is_connected and not self.is_severed
+        return self._is_connected and not self.is_condemned
 
     @property
     def torch_group(self) -> object:
@@ -377,49 +376,48 @@ class NcclGroup(QuorumGroup[NcclWork]):
             raise self.failure()
         if isinstance(nccl, Alone):
             ended = nccl.allreduce([tensor], _OPTIONS[op])
-            return self._note(NcclWork(self, ended, ended.is_completed))
+            return self._add_pending(NcclWork(self, ended, ended.is_completed))
         _check_tensor(tensor, self._gpu.device)
         assert self._stream is not None
         try:
             work = nccl.allreduce([tensor], _OPTIONS[op])
-            return self._note(NcclWork(self, work, self._gpu.end_of(work, self._stream)))
+            return self._add_pending(NcclWork(self, work, self._gpu.end_of(work, self._stream)))
         except RuntimeError as error:
             # Not every release of torch has an exception type for a communicator's errors.
-            if "NCCL" not in str(error) and not self.is_severed:
+            if "NCCL" not in str(error) and not self.is_condemned:
                 raise
-            self.lose(str(error))
+            self.fail_with(str(error))
             raise self.failure() from None
 
-    def lose(self, error: str) -> None:
-        self.condemn(self._translated(error))
+    def fail_with(self, error: str) -> None:
+        self.condemn(self._to_peer_lost(error))
         self.cut()
 
-    def _translated(self, error: str) -> PeerLost:
+    def _to_peer_lost(self, error: str) -> PeerLost:
         """Return PeerLost. It names the peer only in a group of two, since NCCL names none."""
         me = self.membership
-        return PeerLost(
-            f"quorum {me.quorum_id}: {' '.join(error.split())[:500]}",
-            1 - me.rank if me.size == 2 else None,
-        )
+        one_line = " ".join(error.split())[:_ERROR_CHARS_MAX]
+        other_rank = 1 - me.rank if me.size == 2 else None
+        return PeerLost(f"quorum {me.quorum_id}: {one_line}", other_rank)
 
     def cut(self) -> None:
-        if self._client is not None:
-            # This is the connection to the store, on which a build may be waiting.
-            self._client.sever()
-        self.ends_by = min(self.ends_by, time.monotonic() + ABORT_TIMEOUT_S)
+        if self._store_client is not None:
+            # A build may be waiting for the store.
+            self._store_client.sever()
+        self.abort_deadline = min(self.abort_deadline, time.monotonic() + ABORT_TIMEOUT_S)
         if (
             self._nccl is not None
-            and not self.is_aborted.is_set()
+            and not self.abort_done.is_set()
             and not self._abort_lock.locked()
         ):
             threading.Thread(target=self._abort, name=HELPER_NAME, daemon=True).start()
 
     def _abort(self) -> None:
         with self._abort_lock:
-            if self.is_aborted.is_set():
+            if self.abort_done.is_set():
                 return
             for work in tuple(self._pending):
-                work.judge()
+                work.mark_valid_if_ended()
             began_at = time.monotonic()
             nccl = self._nccl
             if nccl is not None and not isinstance(nccl, Alone):
@@ -434,7 +432,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
                 _log.info(
                     "quorum %s: communicator aborted in %.1f ms", self.membership.quorum_id, took_ms
                 )
-            self.is_aborted.set()
+            self.abort_done.set()
 
     def drain(self, deadline: float) -> bool:
         return super().drain(deadline) or self.give_up()
@@ -451,28 +449,28 @@ class NcclGroup(QuorumGroup[NcclWork]):
     def take_down(self) -> None:
         self.condemn()
         self.cut()
-        self.after_build()
+        self.clean_up_build()
         if self._nccl is not None:
-            self.is_aborted.wait(ABORT_TIMEOUT_S)
+            self.abort_done.wait(ABORT_TIMEOUT_S)
             super().drain(time.monotonic() + ABORT_TIMEOUT_S)
             # Another thread drops the last reference. Freeing the group joins torch's watchdog,
             # which sleeps for a minute after an error.
-            last = [self._nccl]
+            last_reference = [self._nccl]
             self._nccl = None
-            threading.Thread(target=last.clear, name=HELPER_NAME, daemon=True).start()
+            threading.Thread(target=last_reference.clear, name=HELPER_NAME, daemon=True).start()
 
     def fds(self) -> list[int]:
         """List only the connection to the store.
 
         NCCL does not tell which sockets are its own, so a forked child keeps those open.
         """
-        fd = -1 if self._client is None else self._client.fileno()
+        fd = -1 if self._store_client is None else self._store_client.fileno()
         return [] if fd < 0 else [fd]
 
-    def keep(self) -> None:
+    def leak_in_child(self) -> None:
         """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""
         if self._nccl is not None and not isinstance(self._nccl, Alone):
-            torch_private.keep_beyond_exit(self._nccl)
+            torch_private.leak_group(self._nccl)
 
     def _build(self) -> None:
         """Make the communicator, and check it with a first reduction.
@@ -491,18 +489,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
         nccl, store = gpu.new_nccl(me.rank, me.size, me.timeout_s)
         self._nccl = nccl
         if me.size > 1:
-            self._meet_at_store()
-        if me.size > 1 and me.rank == 0:
-            # Rank 0 makes the id while it connects, so another thread has to pass it on.
-            telling = threading.Thread(
-                target=self._send_id, args=(store,), name=HELPER_NAME, daemon=True
-            )
-            telling.start()
-            self._id_sender = telling
-        elif me.size > 1:
-            # `_gather` returns each member's value by rank. Rank 0's value is the id.
-            torch_private.put_nccl_id(store, self._gather("nccl", b"")[0])
-        self._raise_if_severed()
+            self._connect_to_store()
+            self._share_id(store)
+        self._raise_if_condemned()
         nccl.eager_connect_single_device(gpu.device)
         # From torch 2.15 on, the communicator connects only during its first operation.
         present = torch.ones(1, dtype=torch.int32, device=gpu.device)
@@ -514,8 +503,21 @@ class NcclGroup(QuorumGroup[NcclWork]):
             )
         self._is_connected = True
 
+    def _share_id(self, store: torch_private.Store) -> None:
+        """Bring the communicator's id from rank 0's `store` into that of every other rank."""
+        if self.membership.rank == 0:
+            # Rank 0 makes the id while it connects, so another thread has to pass it on.
+            sender = threading.Thread(
+                target=self._send_id, args=(store,), name=HELPER_NAME, daemon=True
+            )
+            sender.start()
+            self._id_sender = sender
+        else:
+            id_from_rank_0, *_ = self._gather("nccl", b"")
+            torch_private.put_nccl_id(store, id_from_rank_0)
+
     def _send_id(self, store: torch_private.Store) -> None:
-        nccl_id = torch_private.nccl_id_in(store, self.changed)
+        nccl_id = torch_private.wait_for_nccl_id(store, self.build_ended_or_condemned)
         if nccl_id is not None:
             try:
                 self._gather("nccl", nccl_id)
@@ -523,7 +525,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
                 self.condemn(error)
                 self.cut()
 
-    def after_build(self) -> None:
+    def clean_up_build(self) -> None:
         if self._id_sender is not None:
             self._id_sender.join()
-        super().after_build()
+        super().clean_up_build()

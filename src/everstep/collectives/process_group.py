@@ -99,10 +99,10 @@ class ReconfigurableProcessGroup(ABC):
     """
 
     @abstractmethod
-    def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
+    def configure(self, membership: Membership, payload: bytes = b"") -> list[bytes]:
         """Build the group for that quorum, and block until all its members are connected.
 
-        Return what every member has passed as `said`, by rank. By then all members have left the
+        Return what every member has passed as `payload`, by rank. By then all members have left the
         previous group. Unless it was aborted, that group stays open until `release_previous`.
 
         When this returns, the operations of aborted groups have ended or have been given up (see

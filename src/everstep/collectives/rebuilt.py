@@ -10,8 +10,6 @@ A group ends in up to four stages:
     cut          the operations under way are made to fail
     drain        the caller waits until they no longer touch their tensors
     take_down    the group's threads and descriptors are freed
-
-A group counts as *severed* (`is_severed`) from the moment when it is condemned.
 """
 
 import ctypes
@@ -37,7 +35,7 @@ from everstep.core.types import LocalProtocolError, QuorumId, host_and_port
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.net import fork_guard
 
-# Severing ends an operation or a build within milliseconds. These limits are for a machine that is
+# A cut ends an operation or a build within milliseconds. These limits are for a machine that is
 # overloaded.
 DRAIN_TIMEOUT_S = 10.0
 UNWIND_TIMEOUT_S = 0.05
@@ -55,7 +53,7 @@ _trim_lock = threading.Lock()
 class Operation(Work, Protocol):
     """An operation as its group sees it."""
 
-    def settle(self, deadline: float, /) -> bool:
+    def wait_until(self, deadline: float, /) -> bool:
         """Wait without raising. Return False if the operation has not ended by `deadline`."""
 
 
@@ -70,22 +68,20 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     def __init__(self, membership: Membership) -> None:
         self.membership = membership
-        # The bytes that each member passed to `configure`, by rank. Until the group is built, the
-        # list holds only our own.
-        self.said = [b""]
+        # What each member passed to `configure`, by rank. Before the build it holds only our own.
+        self.payloads = [b""]
         # Plain TCP connections between the members, for the vote on whether a step commits.
         self.wires: Wires | None = None
-        # This is set when the group is condemned or its build has ended.
-        self.changed = threading.Event()
-        # This is set when the build has ended, with or without success.
-        self.ended = threading.Event()
-        self.is_severed = False
+        # This is set whether or not the build has succeeded.
+        self.build_ended = threading.Event()
+        self.build_ended_or_condemned = threading.Event()
+        self.is_condemned = False
         # The error that has made the group unusable, if any.
         self._failure: BaseException | None = None
         # The operations that were issued, and are not yet known to have ended.
         self._pending: set[WorkT] = set()
-        # This connection to the store is open while the group is being built.
-        self._client: StoreClient | None = None
+        # This is open only while the group is being built.
+        self._store_client: StoreClient | None = None
 
     @property
     @abstractmethod
@@ -111,19 +107,19 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     def condemn(self, failure: StepInterrupted | None = None) -> None:
         """Start no more operations, and stop a build at its next stage. `cut` does the rest."""
-        if not self.is_severed:
+        if not self.is_condemned:
             if self._failure is None:
                 self._failure = failure or StepInterrupted(
                     f"quorum {self.membership.quorum_id} was aborted"
                 )
-            self.is_severed = True
-        self.changed.set()
+            self.is_condemned = True
+        self.build_ended_or_condemned.set()
 
     @abstractmethod
     def cut(self) -> None:
         """Make a condemned group's operations fail, without waiting for them.
 
-        While the group is being built, repeat this until the build has `ended`.
+        While the group is being built, repeat this until `build_ended` is set.
         """
 
     def drain(self, deadline: float) -> bool:
@@ -132,7 +128,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
         Return False if some are still running at `deadline`. They are then abandoned together with
         their tensors. A backend that cannot abandon them raises LocalProtocolError instead.
         """
-        return all(work.settle(deadline) for work in tuple(self._pending))
+        return all(work.wait_until(deadline) for work in tuple(self._pending))
 
     @abstractmethod
     def take_down(self) -> None:
@@ -143,13 +139,13 @@ class QuorumGroup(ABC, Generic[WorkT]):
         """List the descriptors that a forked child must release, without taking a lock."""
 
     @abstractmethod
-    def keep(self) -> None:
+    def leak_in_child(self) -> None:
         """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""
 
     def forget(self, work: WorkT) -> None:
         self._pending.discard(work)
 
-    def _note(self, work: WorkT) -> WorkT:
+    def _add_pending(self, work: WorkT) -> WorkT:
         """Remember an operation until it is known to have ended."""
         if len(self._pending) >= PENDING_MAX:
             self._pending = {other for other in self._pending if not other.is_completed()}
@@ -164,60 +160,61 @@ class QuorumGroup(ABC, Generic[WorkT]):
             self._failure = self._failure or error
         except RuntimeError as error:
             # torch raises this type, whatever went wrong.
-            self._failure = self._failure or self._translated(str(error))
+            self._failure = self._failure or self._to_peer_lost(str(error))
         except BaseException as error:
             # Nothing may escape the helper thread. The caller of `configure` raises the error.
             self._failure = self._failure or error
-        self.ended.set()
-        self.changed.set()
+        self.build_ended.set()
+        self.build_ended_or_condemned.set()
 
     @abstractmethod
     def _build(self) -> None: ...
 
-    def after_build(self) -> None:
+    def clean_up_build(self) -> None:
         """Clean up after the build, successful or not. `configure` does not wait for this."""
-        if self._client is not None:
-            self._client.close()
+        if self._store_client is not None:
+            self._store_client.close()
 
     @abstractmethod
-    def _translated(self, error: str) -> PeerLost:
+    def _to_peer_lost(self, error: str) -> PeerLost:
         """Convert the message of an error that torch has raised into a PeerLost."""
 
-    def _meet_at_store(self) -> None:
+    def _connect_to_store(self) -> None:
         me = self.membership
-        self._client = connect_store(
-            host_and_port(me.store), lambda: self.is_severed, token=me.token, keys=me.keys
+        self._store_client = connect_store(
+            host_and_port(me.store), lambda: self.is_condemned, token=me.token, keys=me.keys
         )
 
-    def _gather(self, what: str, mine: bytes) -> list[bytes]:
+    def _gather(self, key: str, own_value: bytes) -> list[bytes]:
         """Exchange a value through the store, and return every member's by rank."""
         me = self.membership
-        client = self._client
-        self._raise_if_severed()
+        client = self._store_client
+        self._raise_if_condemned()
         assert client is not None
         try:
-            return client.gather(me.keys + what, me.rank, me.size, mine, me.timeout_s)
+            return client.gather(me.keys + key, me.rank, me.size, own_value, me.timeout_s)
         except PeerLost as error:
-            self._raise_if_severed()
+            self._raise_if_condemned()
             raise PeerLost(f"quorum {me.quorum_id}: {error}", error.peer) from None
 
-    def _raise_if_severed(self) -> None:
-        if self.is_severed:
+    def _raise_if_condemned(self) -> None:
+        if self.is_condemned:
             raise StepInterrupted(f"quorum {self.membership.quorum_id} was aborted")
 
 
 class RebuiltProcessGroup(ReconfigurableProcessGroup):
     """Keeps one `QuorumGroup` for each quorum, and sends operations to the current one."""
 
-    def __init__(self, make: Callable[[Membership], QuorumGroup[Any]], helper_name: str) -> None:
-        """`make` creates a group without connecting it. `helper_name` names the helper threads."""
-        self._make = make
+    def __init__(
+        self, new_group: Callable[[Membership], QuorumGroup[Any]], helper_name: str
+    ) -> None:
+        """`new_group` creates a group without connecting it. `helper_name` names the threads."""
+        self._new_group = new_group
         self._helper_name = helper_name
         # This guards the fields below. It is held only for an instant, as `abort` must never wait.
         self._lock = threading.Lock()
-        # The highest quorum id passed to `abort`, and the highest one accepted by `configure`.
-        self._aborted: QuorumId | None = None
-        self._newest: QuorumId | None = None
+        self._aborted_up_to: QuorumId | None = None
+        self._newest_quorum_id: QuorumId | None = None
         self._is_closed = False
         self._building: QuorumGroup[Any] | None = None
         self._current: QuorumGroup[Any] | None = None
@@ -226,37 +223,37 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         self._previous: list[QuorumGroup[Any]] = []
         # Only the thread that configures the group uses these.
         self._helpers: list[threading.Thread] = []
-        # Unregisters this object from net/fork_guard.py, which releases its sockets after a fork.
-        self._lift_guard: Callable[[], None] | None = None
+        # The fork guard releases the groups' sockets in a forked child.
+        self._remove_fork_guard: Callable[[], None] | None = None
         self._pid = os.getpid()
 
-    def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
+    def configure(self, membership: Membership, payload: bytes = b"") -> list[bytes]:
         if membership.size > MEMBERS_MAX:
             raise ConfigError(
                 f"{membership.size} replica groups are more than the {MEMBERS_MAX} that can train "
                 "together: let each have more GPUs"
             )
         started_at = time.monotonic()
-        group = self._make(membership)
-        group.said = [said]
+        group = self._new_group(membership)
+        group.payloads = [payload]
         with self._lock:
-            self._admit(membership.quorum_id)
-            self._newest = membership.quorum_id
+            self._check_may_build(membership.quorum_id)
+            self._newest_quorum_id = membership.quorum_id
             self._building = group
-        if self._lift_guard is None:
-            self._lift_guard = fork_guard.guard(self._fds_in_child)
+        if self._remove_fork_guard is None:
+            self._remove_fork_guard = fork_guard.guard(self._fds_in_child)
         try:
-            self._start(lambda: build_aside(group))
-            await_build(group)
+            self._start_helper(lambda: _build_and_clean_up(group))
+            _await_build(group)
         except BaseException:  # KeyboardInterrupt, for example
             group.condemn()
             group.cut()
             raise
         finally:
-            lost = self._admit_built(group)
-        if lost:
-            _drain(lost)
-            self._start(lambda: _take_down(lost))
+            aborted = self._make_current(group)
+        if aborted:
+            _drain(aborted)
+            self._start_helper(lambda: _take_down(aborted))
         if self._current is not group:
             raise group.failure()
         _log.debug(
@@ -266,26 +263,26 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             membership.size,
             (time.monotonic() - started_at) * 1e3,
         )
-        return group.said
+        return group.payloads
 
     def abort(self, up_to: QuorumId) -> None:
         with self._lock:
-            if self._aborted is None or up_to > self._aborted:
-                self._aborted = up_to
+            if self._aborted_up_to is None or up_to > self._aborted_up_to:
+                self._aborted_up_to = up_to
             groups = [g for g in (self._current, self._building, *self._previous) if g is not None]
-            severed = [g for g in groups if g.membership.quorum_id <= up_to]
-            for group in severed:
+            affected = [g for g in groups if g.membership.quorum_id <= up_to]
+            for group in affected:
                 group.condemn()
-        for group in severed:
+        for group in affected:
             # A group that is being built is cut by the thread that waits for it.
-            if group.ended.is_set():
+            if group.build_ended.is_set():
                 group.cut()
 
     def release_previous(self) -> None:
         with self._lock:
             released, self._previous = self._previous, []
         if released:
-            self._start(lambda: _take_down(released))
+            self._start_helper(lambda: _take_down(released))
 
     def allreduce(
         self,
@@ -324,30 +321,31 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         deadline = time.monotonic() + CLOSE_TIMEOUT_S
         for helper in self._helpers:
             helper.join(max(0.0, deadline - time.monotonic()))
-        if self._lift_guard is not None:
-            self._lift_guard()
+        if self._remove_fork_guard is not None:
+            self._remove_fork_guard()
 
-    def _admit(self, quorum_id: QuorumId) -> None:
+    def _check_may_build(self, quorum_id: QuorumId) -> None:
         """Raise unless a group may be built for this quorum. The caller holds the lock."""
         if self._is_closed:
             raise StepInterrupted("the process group is closed")
-        if self._aborted is not None and quorum_id <= self._aborted:
+        if self._aborted_up_to is not None and quorum_id <= self._aborted_up_to:
             raise StepInterrupted(f"quorum {quorum_id} was aborted before it was configured")
-        if self._building is not None or (self._newest is not None and quorum_id <= self._newest):
-            raise LocalProtocolError(f"quorum {quorum_id} does not follow {self._newest}")
+        is_outdated = self._newest_quorum_id is not None and quorum_id <= self._newest_quorum_id
+        if self._building is not None or is_outdated:
+            raise LocalProtocolError(f"quorum {quorum_id} does not follow {self._newest_quorum_id}")
 
-    def _admit_built(self, group: QuorumGroup[Any]) -> list[QuorumGroup[Any]]:
+    def _make_current(self, group: QuorumGroup[Any]) -> list[QuorumGroup[Any]]:
         """Make the group current if it is usable. Return the aborted groups that it replaces."""
         with self._lock:
             self._building = None
             if not group.is_usable:
                 return []
             before = [g for g in (*self._previous, self._current) if g is not None]
-            self._previous = [g for g in before if not g.is_severed]
+            self._previous = [g for g in before if not g.is_condemned]
             self._current = group
-            return [g for g in before if g.is_severed]
+            return [g for g in before if g.is_condemned]
 
-    def _start(self, run: Callable[[], None]) -> None:
+    def _start_helper(self, run: Callable[[], None]) -> None:
         self._helpers = [helper for helper in self._helpers if helper.is_alive()]
         helper = threading.Thread(target=run, name=self._helper_name, daemon=True)
         helper.start()
@@ -356,20 +354,20 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
     def _fds_in_child(self) -> Iterable[int]:
         groups = [g for g in (self._building, self._current, *self._previous) if g is not None]
         for group in groups:
-            group.keep()
+            group.leak_in_child()
         return [fd for group in groups for fd in group.fds()]
 
 
-def build_aside(group: QuorumGroup[Any]) -> None:
+def _build_and_clean_up(group: QuorumGroup[Any]) -> None:
     """Build the group and clean up, or take it down if it failed. This runs on a helper thread."""
     group.build()
     if group.is_usable:
-        group.after_build()
+        group.clean_up_build()
     else:
         group.take_down()
 
 
-def await_build(group: QuorumGroup[Any]) -> None:
+def _await_build(group: QuorumGroup[Any]) -> None:
     """Wait until the group is built, has failed or is condemned.
 
     The build of a condemned group may still open sockets. So the group is cut repeatedly, until the
@@ -377,12 +375,12 @@ def await_build(group: QuorumGroup[Any]) -> None:
     """
     # The build's own timeout should expire first, since it gives a better message. This longer
     # timeout covers the calls in the build that cannot be given one.
-    if not group.changed.wait(group.membership.timeout_s + BUILD_GRACE_S):
+    if not group.build_ended_or_condemned.wait(group.membership.timeout_s + BUILD_GRACE_S):
         group.condemn(PeerLost(f"quorum {group.membership.quorum_id} was not built in time"))
     deadline = time.monotonic() + UNWIND_TIMEOUT_S
-    while not group.ended.is_set() and time.monotonic() < deadline:
+    while not group.build_ended.is_set() and time.monotonic() < deadline:
         group.cut()
-        group.ended.wait(_CUT_INTERVAL_S)
+        group.build_ended.wait(_CUT_INTERVAL_S)
 
 
 def _drain(groups: list[QuorumGroup[Any]]) -> None:
@@ -394,10 +392,10 @@ def _drain(groups: list[QuorumGroup[Any]]) -> None:
 def _take_down(groups: list[QuorumGroup[Any]]) -> None:
     for group in groups:
         group.take_down()
-    give_back()
+    _trim_heap()
 
 
-def give_back() -> None:
+def _trim_heap() -> None:
     """Return free memory to the system, if the C library can (glibc).
 
     Each reconfiguration frees megabytes (buffers, snapshots, a broken step's graph) between blocks

@@ -20,16 +20,15 @@ import msgspec
 
 from everstep.core.types import Address
 
-_Opened = TypeVar("_Opened")
+_Result = TypeVar("_Result")
 
 # These numbers come from linux/tcp_states.h.
 TCP_CLOSE = 7
 TCP_CLOSE_WAIT = 8
-# The maximum number of times that `open_recognised` opens its socket.
-TRIES_MAX = 20
-# How many times at most, and at what interval, `find_lasting` polls for duplicates to be closed.
-LOOKS_MAX = 200
-LOOK_PAUSE_S = 0.001
+OPEN_TRIES_MAX = 20
+# How many times at most, and at what interval, we poll for duplicates to be closed.
+POLLS_MAX = 200
+POLL_INTERVAL_S = 0.001
 _KNOCK_TIMEOUT_S = 0.05
 
 
@@ -68,17 +67,20 @@ def find_sockets(
     return found
 
 
-def find_lasting(matches: Callable[[Ends], bool], among: Iterable[OpenSocket]) -> list[OpenSocket]:
+def find_without_duplicates(
+    matches: Callable[[Ends], bool], among: Iterable[OpenSocket]
+) -> list[OpenSocket]:
     """Do as `find_sockets`, but leave out short-lived duplicates.
 
     Another thread may be inspecting a socket through a `dup()` at this instant. If that duplicate
     were mistaken for a connection, the connection would seem to be closed a moment later.
     """
     found = find_sockets(matches, among)
-    for _ in range(LOOKS_MAX):
-        if len({opened.inode for opened in found}) == len(found):
+    for _ in range(POLLS_MAX):
+        has_duplicates = len({opened.inode for opened in found}) < len(found)
+        if not has_duplicates:
             break
-        time.sleep(LOOK_PAUSE_S)
+        time.sleep(POLL_INTERVAL_S)
         found = [opened for opened in found if is_open(opened)]
     return found
 
@@ -90,12 +92,12 @@ def ends_of(opened: OpenSocket) -> Ends | None:
         return None
     with sock:
         try:
-            local = _numeric(sock.getsockname())
+            local = _to_address(sock.getsockname())
             is_listening = bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
         except OSError:
             return None
         try:
-            remote = _numeric(sock.getpeername())
+            remote = _to_address(sock.getpeername())
         except OSError:
             remote = None
         return Ends(local=local, remote=remote, is_listening=is_listening)
@@ -140,8 +142,8 @@ def knock(listener: Address, ranks: Iterable[int]) -> None:
     """
     for rank in ranks:
         with contextlib.suppress(OSError):
-            with socket.create_connection(listener, timeout=_KNOCK_TIMEOUT_S) as call:
-                call.sendall(struct.pack("=q", rank))
+            with socket.create_connection(listener, timeout=_KNOCK_TIMEOUT_S) as fake_peer:
+                fake_peer.sendall(struct.pack("=q", rank))
 
 
 def has_peer_gone(opened: OpenSocket) -> bool:
@@ -161,26 +163,26 @@ def has_peer_gone(opened: OpenSocket) -> bool:
     return state in (TCP_CLOSE, TCP_CLOSE_WAIT)
 
 
-def open_recognised(
-    open_it: Callable[[], _Opened], matches: Callable[[Ends], bool]
-) -> tuple[_Opened, OpenSocket]:
+def open_and_identify(
+    open_it: Callable[[], _Result], matches: Callable[[Ends], bool]
+) -> tuple[_Result, OpenSocket]:
     """Call `open_it`, which opens a socket internally. Return its result and that socket.
 
     The socket is recognised by being new and passing `matches`. If another thread opens a matching
     socket at the same instant, we cannot tell which is ours, and call `open_it` again. Raise
-    OSError if that happens TRIES_MAX times in a row.
+    OSError if that happens OPEN_TRIES_MAX times in a row.
     """
-    for _ in range(TRIES_MAX):
-        with _opening:
+    for _ in range(OPEN_TRIES_MAX):
+        with _opening_lock:
             before = open_sockets()
-            opened = open_it()
+            result = open_it()
             found = find_sockets(matches, among=open_sockets() - before)
         if len(found) == 1:
             close_on_exec(found)
-            return opened, found[0]
+            return result, found[0]
         # Drop the result before the next try, so that its socket is closed.
-        del opened
-    raise OSError(f"could not tell our own new socket from others, {TRIES_MAX} times in a row")
+        del result
+    raise OSError(f"could not tell our own new socket from others, {OPEN_TRIES_MAX} times in a row")
 
 
 def close_on_exec(sockets: Iterable[OpenSocket]) -> None:
@@ -195,7 +197,8 @@ def route_to(address: Address) -> str:
     family, kind, protocol, _, target = socket.getaddrinfo(*address, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind, protocol) as probe:
         probe.connect(target)
-        return _numeric(probe.getsockname())[0]
+        host, _ = _to_address(probe.getsockname())
+        return host
 
 
 def _each_socket() -> Iterator[OpenSocket]:
@@ -233,19 +236,21 @@ def _duplicate(opened: OpenSocket) -> socket.socket | None:
     return None
 
 
-def _numeric(name: tuple[str, int] | tuple[str, int, int, int]) -> Address:
+def _to_address(name: tuple[str, int] | tuple[str, int, int, int]) -> Address:
+    """Convert the result of `getsockname` or `getpeername` to a host and a port."""
+    host, port = name[:2]
     # A dual-stack socket reports an IPv4 address in IPv6 form. Convert it back to IPv4.
-    return name[0].removeprefix("::ffff:"), name[1]
+    return host.removeprefix("::ffff:"), port
 
 
-# This serializes `open_recognised`, so that two of our threads never see each other's new sockets.
-_opening = threading.Lock()
+# This serializes `open_and_identify`, so that two of our threads never see each other's new sockets.
+_opening_lock = threading.Lock()
 
 
 def _renew_lock() -> None:
     """Give a forked child a new lock, since a thread of the parent may have held the old one."""
-    global _opening
-    _opening = threading.Lock()
+    global _opening_lock
+    _opening_lock = threading.Lock()
 
 
 os.register_at_fork(after_in_child=_renew_lock)

@@ -1,6 +1,6 @@
 """A small rendezvous server, through which a quorum's members build their process group.
 
-It offers one operation, an all-gather (a *gathering*): each member sends some bytes under a key,
+It offers one operation, an all-gather or *gathering*: each member sends some bytes under a key,
 and gets everybody's. Building a group needs no more than that, in one round trip.
 
 torch's TCPStore is not suitable here. Both ends of each connection do a reverse DNS lookup of the
@@ -41,11 +41,13 @@ REPLY_BYTES_MAX = 256 * 1024 * 1024
 HELD_BYTES_MAX = REPLY_BYTES_MAX
 GATHERINGS_MAX = 1024  # open at once
 # How many failed gatherings the store remembers, so that a late member learns which rank left.
-ENDED_KEPT = 256
+FAILED_GATHERINGS_KEPT = 256
 CLOSE_TIMEOUT_S = 5.0
 PURPOSE = "store"
 CONNECT_TIMEOUT_S = 10.0
-MISSING_TIMEOUT_S = 1.0
+ASK_MISSING_TIMEOUT_S = 1.0
+# A socket's timeout must stay above 0, since 0 would make the socket non-blocking.
+_SOCKET_TIMEOUT_MIN_S = 0.001
 
 
 class Bring(msgspec.Struct, frozen=True, tag="bring"):
@@ -74,7 +76,7 @@ class Missing(msgspec.Struct, frozen=True, tag="missing"):
 Request = Bring | AskMissing
 Reply = Gathered | Left | Missing
 
-_requests: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
+_request_decoder: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
 
 
 class HostedStore:
@@ -82,26 +84,26 @@ class HostedStore:
 
     def __init__(self, bind_host: str = "127.0.0.1", token: bytes = b"") -> None:
         """Listen on a free port. Raise OSError if `bind_host` is not an address of this host."""
-        # Use the address family, IPv4 or IPv6, of the host's first address.
-        family = socket.getaddrinfo(bind_host, 0, type=socket.SOCK_STREAM)[0][0]
+        # The host's first address decides between IPv4 and IPv6.
+        family, *_ = socket.getaddrinfo(bind_host, 0, type=socket.SOCK_STREAM)[0]
         listener = socket.create_server((bind_host, 0), family=family, backlog=MEMBERS_MAX)
         # Members pass this as `Membership.store`.
         self.address = joined(listener.getsockname()[:2])
-        # Closing `self._wake` makes `wake` readable, which stops the server's thread.
-        self._wake, wake = socket.socketpair()
+        # Closing the writer makes the reader readable, which stops the server's thread.
+        self._stop_writer, stop_reader = socket.socketpair()
         gatherings = _Gatherings(Gate(listener, Badge(secret=token, purpose=PURPOSE)))
         # A forked child must not keep these sockets open, or it would hide this process's death.
-        self._lift_guard = fork_guard.guard(gatherings.server.fds)
+        self._remove_fork_guard = fork_guard.guard(gatherings.server.fds)
         self._thread = threading.Thread(
-            target=gatherings.serve, args=(wake,), name="everstep-store", daemon=True
+            target=gatherings.serve, args=(stop_reader,), name="everstep-store", daemon=True
         )
         self._thread.start()
 
     def close(self) -> None:
         """Stop serving. Members that still wait get PeerLost. It is safe to call this twice."""
-        self._wake.close()
+        self._stop_writer.close()
         self._thread.join(CLOSE_TIMEOUT_S)
-        self._lift_guard()
+        self._remove_fork_guard()
 
     def __enter__(self) -> "HostedStore":
         return self
@@ -123,12 +125,11 @@ class _Gatherings:
     """The store's side of the protocol. It belongs to the store's thread."""
 
     def __init__(self, gate: Gate) -> None:
-        self.server = FrameServer(gate, self, _requests, REQUEST_BYTES_MAX)
+        self.server = FrameServer(gate, self, _request_decoder, REQUEST_BYTES_MAX)
         self._gatherings: dict[str, _Gathering] = {}
-        # Maps each member to the keys of the gatherings in which it waits.
-        self._waits: dict[Connection, set[str]] = {}
-        # Maps the key of each failed gathering to the rank that left.
-        self._ended: OrderedDict[str, int] = OrderedDict()
+        self._awaited_keys: dict[Connection, set[str]] = {}
+        # Maps the key of each failed gathering to the rank whose leaving made it fail.
+        self._failed: OrderedDict[str, int] = OrderedDict()
         self._held_bytes = 0
 
     def serve(self, stop: socket.socket) -> None:
@@ -137,70 +138,71 @@ class _Gatherings:
             self.server.close()
 
     def on_connect(self, connection: Connection) -> None:
-        self._waits[connection] = set()
-        if len(self._waits) > CONNECTIONS_MAX:
+        self._awaited_keys[connection] = set()
+        if len(self._awaited_keys) > CONNECTIONS_MAX:
             self.server.disconnect(connection)
 
     def on_message(self, connection: Connection, message: Request) -> None:
-        # In its handshake the member has named the prefix of all its keys.
-        if not message.key.startswith(connection.about.decode(errors="replace")):
+        # The member has named this in its handshake.
+        key_prefix = connection.about.decode(errors="replace")
+        if not message.key.startswith(key_prefix):
             raise IllegalFrame("the key is not one of this member's")
         if isinstance(message, Bring):
-            self._bring(connection, message)
+            self._add_value(connection, message)
         else:
-            self.server.send(connection, frame(Missing(self._missing(message.key))))
+            self.server.send(connection, frame(Missing(self._missing_ranks(message.key))))
 
     def on_disconnect(self, connection: Connection) -> None:
         """Fail each gathering in which this member waits, and send Left to its other members."""
-        for key in tuple(self._waits[connection]):
+        for key in tuple(self._awaited_keys[connection]):
             members = self._gatherings[key].members
             rank = next(rank for rank, member in members.items() if member is connection)
-            self._ended[key] = rank
-            if len(self._ended) > ENDED_KEPT:
-                self._ended.popitem(last=False)
-            self._conclude(key, Left(rank))
-        del self._waits[connection]
+            self._failed[key] = rank
+            if len(self._failed) > FAILED_GATHERINGS_KEPT:
+                self._failed.popitem(last=False)
+            self._finish(key, Left(rank))
+        del self._awaited_keys[connection]
 
-    def _missing(self, key: str) -> list[int]:
+    def _missing_ranks(self, key: str) -> list[int]:
         gathering = self._gatherings.get(key)
         if gathering is None:
             return []
         return [rank for rank in range(gathering.size) if rank not in gathering.values]
 
-    def _bring(self, member: Connection, brought: Bring) -> None:
-        if not 0 <= brought.rank < brought.size <= MEMBERS_MAX:
+    def _add_value(self, member: Connection, request: Bring) -> None:
+        if not 0 <= request.rank < request.size <= MEMBERS_MAX:
             raise IllegalFrame("the rank or the size is out of range")
-        if brought.key in self._ended:
-            self.server.send(member, frame(Left(self._ended[brought.key])))
+        if request.key in self._failed:
+            self.server.send(member, frame(Left(self._failed[request.key])))
             return
-        if self._held_bytes + len(brought.value) > HELD_BYTES_MAX:
+        if self._held_bytes + len(request.value) > HELD_BYTES_MAX:
             raise IllegalFrame("the store is full")
-        gathering = self._gatherings.get(brought.key)
+        gathering = self._gatherings.get(request.key)
         if gathering is None:
             if len(self._gatherings) >= GATHERINGS_MAX:
                 raise IllegalFrame("too many gatherings are open")
-            gathering = self._gatherings[brought.key] = _Gathering(brought.size)
-        if gathering.size != brought.size or brought.rank in gathering.values:
+            gathering = self._gatherings[request.key] = _Gathering(request.size)
+        if gathering.size != request.size or request.rank in gathering.values:
             raise IllegalFrame("the rank or the size contradicts another member's")
-        self._held_bytes += len(brought.value)
-        gathering.values[brought.rank] = brought.value
-        gathering.members[brought.rank] = member
-        self._waits[member].add(brought.key)
+        self._held_bytes += len(request.value)
+        gathering.values[request.rank] = request.value
+        gathering.members[request.rank] = member
+        self._awaited_keys[member].add(request.key)
         if len(gathering.values) == gathering.size:
             values = [gathering.values[rank] for rank in range(gathering.size)]
-            self._conclude(brought.key, Gathered(values))
+            self._finish(request.key, Gathered(values))
 
-    def _conclude(self, key: str, reply: Reply) -> None:
+    def _finish(self, key: str, reply: Reply) -> None:
         """End a gathering, and send the reply to all its members that are still connected."""
         gathering = self._gatherings.pop(key)
         self._held_bytes -= sum(map(len, gathering.values.values()))
         encoded = frame(reply)
         for member in gathering.members.values():
-            self._waits[member].discard(key)
+            self._awaited_keys[member].discard(key)
             self.server.send(member, encoded)
 
 
-_replies: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
+_reply_decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
 
 class StoreClient:
@@ -253,8 +255,8 @@ class StoreClient:
             raise PeerLost("the store sent something else than it was asked for")
         try:
             return [
-                unseal(self._token, f"{key} {other}/{size}", said)
-                for other, said in enumerate(reply.values)
+                unseal(self._token, f"{key} {rank}/{size}", sealed)
+                for rank, sealed in enumerate(reply.values)
             ]
         except NotProven as error:
             raise PeerLost(f"the store sent what no member said: {error}") from None
@@ -278,7 +280,7 @@ class StoreClient:
 
     def _ask_missing(self, key: str) -> list[int]:
         """Return the ranks that have sent no value, or [] if the store does not answer."""
-        deadline = time.monotonic() + MISSING_TIMEOUT_S
+        deadline = time.monotonic() + ASK_MISSING_TIMEOUT_S
         try:
             self._send(AskMissing(key), deadline)
             reply = self._receive(deadline)
@@ -287,8 +289,7 @@ class StoreClient:
         return reply.ranks if isinstance(reply, Missing) else []
 
     def _send(self, request: Request, deadline: float) -> None:
-        # The timeout stays above 0, since 0 would make the socket non-blocking.
-        self._sock.settimeout(max(0.001, deadline - time.monotonic()))
+        self._sock.settimeout(max(_SOCKET_TIMEOUT_MIN_S, deadline - time.monotonic()))
         try:
             self._sock.sendall(frame(request))
         except TimeoutError:
@@ -299,7 +300,7 @@ class StoreClient:
     def _receive(self, deadline: float) -> Reply:
         try:
             return read_message(
-                lambda count: self._read(count, deadline), _replies, REPLY_BYTES_MAX
+                lambda count: self._read(count, deadline), _reply_decoder, REPLY_BYTES_MAX
             )
         except FrameTooLong:
             raise PeerLost("the store sent something that is too long") from None
@@ -309,7 +310,7 @@ class StoreClient:
     def _read(self, count: int, deadline: float) -> bytes:
         data = bytearray()
         while len(data) < count:
-            self._sock.settimeout(max(0.001, deadline - time.monotonic()))
+            self._sock.settimeout(max(_SOCKET_TIMEOUT_MIN_S, deadline - time.monotonic()))
             try:
                 more = self._sock.recv(count - len(data))
             except TimeoutError:
@@ -323,16 +324,16 @@ class StoreClient:
 
 
 def connect_store(
-    address: Address, is_severed: Callable[[], bool], *, token: bytes = b"", keys: str = ""
+    address: Address, is_aborted: Callable[[], bool], *, token: bytes = b"", keys: str = ""
 ) -> StoreClient:
     """Connect to the store. The client may use only keys that begin with the prefix `keys`.
 
-    Raise StepInterrupted soon after `is_severed` returns True, and PeerLost if the job has no store
+    Raise StepInterrupted soon after `is_aborted` returns True, and PeerLost if the job has no store
     at that address.
     """
 
     def check() -> None:
-        if is_severed():
+        if is_aborted():
             raise StepInterrupted("aborted while connecting to the store")
 
     # The badge is what this side presents in the handshake. `complete` waits until the handshake

@@ -29,18 +29,18 @@ from torch.distributed.rendezvous import _rendezvous_handlers
 from torch.distributed.utils import _to_kwargs
 
 from everstep.collectives.process_group import Membership, ReduceOp
-from everstep.collectives.sockets import OpenSocket, is_open, open_recognised
+from everstep.collectives.sockets import OpenSocket, is_open, open_and_identify
 from everstep.core.types import Address
 from everstep.errors import ConfigError
 
 P = ParamSpec("P")
 T = TypeVar("T")
-# The polling interval. `_await_server` doubles it after each try, up to _LOOK_MAX_S.
-_LOOK_S = 0.001
-_LOOK_MAX_S = 0.5
+# `_await_server` doubles the interval after each try, up to the maximum.
+_POLL_INTERVAL_S = 0.001
+_POLL_INTERVAL_MAX_S = 0.5
 
 # torch's own `load_state_dict` is quick enough while no module has more children than this.
-CHILDREN_MANY = 128
+QUICK_LOAD_CHILDREN_MAX = 128
 
 
 # ---- a Gloo group for one quorum
@@ -82,51 +82,52 @@ def gloo_device(host: str) -> object:
     return create(hostname=host, lazy_init=False)
 
 
-class _MeetingStore(Store):
+class _AllGatherStore(Store):
     """The store from which Gloo learns the addresses of all ranks.
 
     Gloo sets the key `.../<its rank>` once, and then gets the key of every rank. At its first get
-    or wait, `meet` exchanges the values of all members.
+    or wait, `all_gather` exchanges the values of all members.
     """
 
-    def __init__(self, meet: Callable[[bytes], list[bytes]]) -> None:
+    def __init__(self, all_gather: Callable[[bytes], list[bytes]]) -> None:
         super().__init__()
-        self._meet = meet
-        self._mine = b""
-        self._all: list[bytes] = []
+        self._all_gather = all_gather
+        self._own_value = b""
+        self._values_by_rank: list[bytes] = []
 
     # The stub says that values are str; Gloo's are bytes.
     def set(self, key: str, value: bytes) -> None:  # type: ignore[override]  # noqa: ARG002
-        self._mine = bytes(value)
+        self._own_value = bytes(value)
 
     def get(self, key: str) -> bytes:
         self.wait([key])
-        return self._all[int(key.rpartition("/")[2])]
+        _, _, rank = key.rpartition("/")
+        return self._values_by_rank[int(rank)]
 
-    # `meet` has a timeout of its own.
+    # `all_gather` has a timeout of its own.
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:  # noqa: ARG002
-        if not self._all:
-            self._all = self._meet(self._mine)
+        if not self._values_by_rank:
+            self._values_by_rank = self._all_gather(self._own_value)
 
     def has_extended_api(self) -> bool:
         return False
 
 
 def connect_gloo(
-    me: Membership, threads: int, device: object, meet: Callable[[bytes], list[bytes]]
+    me: Membership, threads: int, device: object, all_gather: Callable[[bytes], list[bytes]]
 ) -> TorchGloo:
     """Connect to every other rank now, and return the group.
 
     This blocks without the GIL, and raises RuntimeError if it fails. `threads` is the number of
-    threads for the group's operations. `meet` is an all-gather: it takes the value that Gloo
-    publishes for this rank, and returns every rank's. An exception from `meet` propagates.
+    threads for the group's operations. `all_gather` takes the value that Gloo
+    publishes for this rank, and returns every rank's. An exception from `all_gather` propagates.
     """
     gloo = torch.distributed.ProcessGroupGloo
     options = gloo._Options()  # type: ignore[attr-defined]  # the stub calls it Options
     options._devices = [device]
     options._timeout = timedelta(seconds=me.timeout_s)
     options._threads = threads
-    return cast(TorchGloo, gloo(_MeetingStore(meet), me.rank, me.size, options))
+    return cast(TorchGloo, gloo(_AllGatherStore(all_gather), me.rank, me.size, options))
 
 
 # ---- an NCCL group for one quorum
@@ -158,7 +159,7 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     """Return a group that is connected to nobody yet, and the store that it alone uses.
 
     On rank 0, `eager_connect_single_device` makes the communicator's id and puts it into the store
-    (see `nccl_id_in`). On the other ranks it reads the id from the store (see `put_nccl_id`).
+    (see `wait_for_nccl_id`). On the other ranks it reads the id from the store (see `put_nccl_id`).
 
     The store is torch's HashStore, which needs neither a socket nor Python. That matters because
     torch's own threads keep using the store, even while the interpreter shuts down.
@@ -189,9 +190,9 @@ def _nccl_class() -> "type[_c10d.ProcessGroupNCCL]":
     return newer if newer is not None and release >= (2, 15) else _c10d.ProcessGroupNCCL
 
 
-def nccl_id_in(store: Store, is_over: threading.Event) -> bytes | None:
-    """Wait until rank 0 has made the id, and return it. Return None if `is_over` is set first."""
-    while not is_over.wait(_LOOK_S):
+def wait_for_nccl_id(store: Store, cancelled: threading.Event) -> bytes | None:
+    """Wait until rank 0 has made the id, and return it. Return None if `cancelled` is set first."""
+    while not cancelled.wait(_POLL_INTERVAL_S):
         for key in _NCCL_ID_KEYS:
             if store.check([key]):
                 return bytes(store.get(key))
@@ -229,7 +230,7 @@ def broadcast_options(root: int) -> object:
     return options
 
 
-def keep_beyond_exit(group: TorchGloo | TorchNccl) -> None:
+def leak_group(group: TorchGloo | TorchNccl) -> None:
     """Keep the group from being freed, even when the interpreter ends.
 
     Freeing the group joins its threads, and would block if one of them is stuck.
@@ -237,8 +238,8 @@ def keep_beyond_exit(group: TorchGloo | TorchNccl) -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
 
 
-def free_at_last(group: TorchGloo) -> None:
-    """Undo `keep_beyond_exit`."""
+def undo_leak(group: TorchGloo) -> None:
+    """Undo `leak_group`."""
     ctypes.pythonapi.Py_DecRef(ctypes.py_object(group))
 
 
@@ -263,14 +264,18 @@ def name_of_reduction(options: Any) -> str:
 
     Raise ConfigError for any other operation.
     """
-    asked = options.reduceOp if hasattr(options, "reduceOp") else options
+    reduce_op = options.reduceOp if hasattr(options, "reduceOp") else options
     for name in ("sum", "avg", "min", "max"):
-        if asked == getattr(_c10d.ReduceOp, name.upper()):
+        if reduce_op == getattr(_c10d.ReduceOp, name.upper()):
             return name
     raise ConfigError("process_group reduces with SUM, AVG, MIN or MAX only")
 
 
-class _OwnRanks(Mapping[int, int]):
+# `get_rank` looks a rank up by way of `get_group_rank`, so it is two frames above the table.
+_GET_RANK_DEPTH = 2
+
+
+class _MemberRankTable(Mapping[int, int]):
     """torch's table from ranks in the world to ranks in a group, for members that come and go.
 
     Every rank maps to itself, with one exception. `dist.get_rank(group)` looks up this process's
@@ -282,15 +287,14 @@ class _OwnRanks(Mapping[int, int]):
         self._group = group
 
     def __getitem__(self, rank: int) -> int:
-        # `get_rank` looks the rank up by way of `get_group_rank`, so it is two frames up.
-        if _is_get_rank(sys._getframe(2)):
+        if _is_get_rank(sys._getframe(_GET_RANK_DEPTH)):
             return self._group.rank()
         if not 0 <= rank < len(self):
             raise KeyError(rank)
         return rank
 
     def __contains__(self, rank: object) -> bool:
-        return _is_get_rank(sys._getframe(2)) or rank in range(len(self))
+        return _is_get_rank(sys._getframe(_GET_RANK_DEPTH)) or rank in range(len(self))
 
     def __iter__(self) -> Iterator[int]:
         return iter(range(len(self)))
@@ -311,7 +315,7 @@ def register_group(group: torch.distributed.ProcessGroup, name: str) -> None:
     """
     _c10d._register_process_group(name, group)  # type: ignore[arg-type]  # a name is text
     world = torch.distributed.distributed_c10d._world
-    world.pg_group_ranks[group] = _OwnRanks(group)  # type: ignore[assignment]
+    world.pg_group_ranks[group] = _MemberRankTable(group)  # type: ignore[assignment]
     if not torch.distributed.is_initialized():
         torch.distributed.distributed_c10d._get_default_group = _default_or_members_group
 
@@ -336,7 +340,7 @@ def make_default_group(group: torch.distributed.ProcessGroup) -> Callable[[], No
     return undo
 
 
-_torchs_default_group = torch.distributed.distributed_c10d._get_default_group
+_original_get_default_group = torch.distributed.distributed_c10d._get_default_group
 
 
 def _default_or_members_group() -> torch.distributed.ProcessGroup:
@@ -349,16 +353,16 @@ def _default_or_members_group() -> torch.distributed.ProcessGroup:
     if not torch.distributed.is_initialized() and _is_get_rank(caller):
         group: torch.distributed.ProcessGroup = caller.f_locals["group"]
         ranks: object = torch.distributed.distributed_c10d._world.pg_group_ranks.get(group)
-        if isinstance(ranks, _OwnRanks):
+        if isinstance(ranks, _MemberRankTable):
             return group
-    return _torchs_default_group()
+    return _original_get_default_group()
 
 
 class CollectiveWatcher(Protocol):
     def __call__(self, frame: FrameType, *, is_named: bool) -> None: ...
 
 
-_torchs_membership_test = torch.distributed.distributed_c10d._rank_not_in_group
+_original_rank_not_in_group = torch.distributed.distributed_c10d._rank_not_in_group
 _watchers: list[CollectiveWatcher] = []
 # The names of torch's collectives begin with one of these.
 _COLLECTIVES = ("all_", "barrier", "broadcast", "gather", "monitored_barrier", "reduce", "scatter")
@@ -376,14 +380,14 @@ def watch_default_group(watcher: CollectiveWatcher) -> Callable[[], None]:
         if watcher in _watchers:
             _watchers.remove(watcher)
         if not _watchers:
-            c10d._rank_not_in_group = _torchs_membership_test
+            c10d._rank_not_in_group = _original_rank_not_in_group
 
     _watchers.append(watcher)
-    c10d._rank_not_in_group = _watched_membership_test
+    c10d._rank_not_in_group = _watched_rank_not_in_group
     return stop
 
 
-def _watched_membership_test(group: torch.distributed.ProcessGroup | None) -> bool:
+def _watched_rank_not_in_group(group: torch.distributed.ProcessGroup | None) -> bool:
     world: object = torch.distributed.group.WORLD
     # The exact type check skips a default group that is Everstep's own subclass of ProcessGroup.
     if (group is None or group is world) and type(world) is torch.distributed.ProcessGroup:
@@ -391,14 +395,14 @@ def _watched_membership_test(group: torch.distributed.ProcessGroup | None) -> bo
         if frame.f_code.co_name.startswith(_COLLECTIVES):
             # Some collectives have already replaced `group=None` by the default group. The frame of
             # their logging decorator still has the original arguments.
-            given = [group]
-            around = frame.f_back
-            if around is not None and around.f_globals is vars(torch.distributed.c10d_logger):
-                given = [*around.f_locals["args"], *around.f_locals["kwargs"].values()]
-            is_named = any(argument is world for argument in given)
+            arguments = [group]
+            caller = frame.f_back
+            if caller is not None and caller.f_globals is vars(torch.distributed.c10d_logger):
+                arguments = [*caller.f_locals["args"], *caller.f_locals["kwargs"].values()]
+            is_named = any(argument is world for argument in arguments)
             for watcher in tuple(_watchers):
                 watcher(frame, is_named=is_named)
-    return _torchs_membership_test(group)
+    return _original_rank_not_in_group(group)
 
 
 # ---- the script's own process groups and stores, mostly for `restartable`
@@ -452,16 +456,16 @@ def abort_nccl_groups() -> None:
 
 
 @contextlib.contextmanager
-def meets_by(find: Callable[[], tuple[Store, int, int]]) -> Iterator[None]:
-    """Let a plain `init_process_group()` within the block use what `find` returns.
+def override_env_rendezvous(get_store: Callable[[], tuple[Store, int, int]]) -> Iterator[None]:
+    """Let a plain `init_process_group()` within the block use what `get_store` returns.
 
-    `find` returns the store, the rank and the world size. Besides, every other TCPStore that is
+    `get_store` returns the store, the rank and the world size. Besides, every other TCPStore that is
     made in the block waits for its server in Python, where an exception can end the wait. torch
     itself would sleep in C++.
     """
     name = "env"
-    torchs_handler = _rendezvous_handlers[name]
-    torchs_init = _c10d.TCPStore.__init__
+    original_handler = _rendezvous_handlers[name]
+    original_init = _c10d.TCPStore.__init__
 
     def init(
         store: Store,
@@ -476,25 +480,25 @@ def meets_by(find: Callable[[], tuple[Store, int, int]]) -> Iterator[None]:
         if not is_master:
             _await_server(host_name, port, timeout.total_seconds())
         arguments = (host_name, port, world_size, is_master, timeout, *rest)
-        torchs_init(store, *arguments, **options)  # type: ignore[arg-type]
+        original_init(store, *arguments, **options)  # type: ignore[arg-type]
 
-    _rendezvous_handlers[name] = lambda *_, **__: iter([find()])
+    _rendezvous_handlers[name] = lambda *_, **__: iter([get_store()])
     _c10d.TCPStore.__init__ = init  # type: ignore[method-assign, assignment]
     try:
         yield
     finally:
-        _rendezvous_handlers[name] = torchs_handler
-        _c10d.TCPStore.__init__ = torchs_init  # type: ignore[method-assign]
+        _rendezvous_handlers[name] = original_handler
+        _c10d.TCPStore.__init__ = original_init  # type: ignore[method-assign]
 
 
 def _await_server(host: str, port: int, timeout_s: float) -> None:
     """Wait until `host:port` accepts connections. Raise torch's error at the timeout."""
     deadline = time.monotonic() + timeout_s
-    pause_s = _LOOK_S
+    pause_s = _POLL_INTERVAL_S
     while True:
         try:
-            left_s = max(_LOOK_S, deadline - time.monotonic())
-            socket.create_connection((host, port), left_s).close()
+            remaining_s = max(_POLL_INTERVAL_S, deadline - time.monotonic())
+            socket.create_connection((host, port), remaining_s).close()
             return
         except OSError as error:
             if time.monotonic() >= deadline:
@@ -502,7 +506,7 @@ def _await_server(host: str, port: int, timeout_s: float) -> None:
                     f"no store answers at {host}:{port} within {timeout_s:g} s: {error}"
                 ) from None
         time.sleep(pause_s)
-        pause_s = min(2 * pause_s, _LOOK_MAX_S)
+        pause_s = min(2 * pause_s, _POLL_INTERVAL_MAX_S)
 
 
 def ports_of_stores(frame: FrameType | None) -> set[int]:
@@ -536,10 +540,10 @@ def reconnect_store(severed: OpenSocket, address: Address, timeout_s: float) -> 
         _c10d.TCPStore, *address, wait_for_workers=False, timeout=timedelta(seconds=timeout_s)
     )
     # Open a second store, and find its socket. `_store` keeps that socket open until the `dup2`.
-    _store, new = open_recognised(open_it, lambda ends: ends.remote == address)
+    _store, replacement = open_and_identify(open_it, lambda ends: ends.remote == address)
     # If the old socket was closed meanwhile, its descriptor may belong to another file by now.
     if is_open(severed):
-        os.dup2(new.fd, severed.fd, inheritable=False)
+        os.dup2(replacement.fd, severed.fd, inheritable=False)
 
 
 # ---- the backward pass
@@ -608,7 +612,7 @@ def is_persistent(owner: torch.nn.Module, buffer: str) -> bool:
 def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
     """Do what `module.load_state_dict(state)` does, but in linear time even with many children."""
     parts = list(module.modules())
-    is_wide = any(len(part._modules) > CHILDREN_MANY for part in parts)
+    is_wide = any(len(part._modules) > QUICK_LOAD_CHILDREN_MAX for part in parts)
     loader = getattr(module.load_state_dict, "__func__", None)
     has_own_loader = loader is not torch.nn.Module.load_state_dict
     has_hooks = any(part._load_state_dict_post_hooks for part in parts)
@@ -619,14 +623,16 @@ def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
     missing: list[str] = []
     unexpected: list[str] = []
     errors: list[str] = []
+    strict = True
 
-    def load(part: torch.nn.Module, own: dict[str, Any], prefix: str) -> None:
-        about = metadata.get(prefix[:-1], {})
-        # True is the argument `strict`.
-        part._load_from_state_dict(own, prefix, about, True, missing, unexpected, errors)
+    def load(part: torch.nn.Module, part_state: dict[str, Any], prefix: str) -> None:
+        part_metadata = metadata.get(prefix.removesuffix("."), {})
+        part._load_from_state_dict(
+            part_state, prefix, part_metadata, strict, missing, unexpected, errors
+        )
         # One pass over the keys sorts them by child, where torch makes a pass for each child.
         by_child: dict[str, dict[str, Any]] = {}
-        for key, value in own.items():
+        for key, value in part_state.items():
             name, dot, _ = key.removeprefix(prefix).partition(".")
             if dot and key.startswith(prefix):
                 by_child.setdefault(name, {})[key] = value
@@ -727,9 +733,9 @@ def moved_to(
     device: torch.device, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Move the tensors in a forward pass's arguments, exactly as torch's DDP does."""
-    # False means that the copies use no side stream. Each result has one entry, for the one device,
-    # or none if there are no arguments.
-    moved_args, moved_kwargs = _to_kwargs(args, kwargs, device, False)
+    use_side_stream = False
+    # Each result has one entry, for the one device, or none if there are no arguments.
+    moved_args, moved_kwargs = _to_kwargs(args, kwargs, device, use_side_stream)
     return (moved_args[0], moved_kwargs[0]) if moved_args else (args, kwargs)
 
 

@@ -25,8 +25,7 @@ from everstep.collectives.process_group import (
 from everstep.collectives.wires import CONTENT_MAX, Wires
 from everstep.core.types import QuorumId
 
-# The maximum number of operations whose successor is remembered (see `_next`).
-_REMEMBERED_MAX = 1000
+_SUCCESSORS_MAX = 1000
 _COMBINE: dict[ReduceOp, Callable[[Tensor, Tensor], Tensor]] = {
     ReduceOp.SUM: torch.add,
     ReduceOp.MIN: torch.minimum,
@@ -44,7 +43,7 @@ class Ended:
         return True
 
 
-class Expected:
+class _PredictedWork:
     """An operation that was issued without a comparison, because all members could predict it.
 
     The prediction is that operations come in the same order as last time. `wait` polls whether
@@ -55,20 +54,20 @@ class Expected:
         wires.operations += 1
         self._work = work
         self._wires = wires
-        self._operation = wires.operations
+        self._operation_number = wires.operations
         self._what = what
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
-        def look() -> None:
+        def check_for_deviation() -> None:
             meanwhile()
-            if self._wires.is_asked(self._operation):
+            if self._wires.has_pending_exchange(self._operation_number):
                 # Join the other member's comparison, so that it spreads to all who wait for this
                 # operation. The comparison raises OperationsDiffer on every member.
                 # `exchange` adds 1 to the count, so the comparison gets this operation's number.
-                self._wires.operations = self._operation - 1
+                self._wires.operations = self._operation_number - 1
                 self._wires.exchange(self._what, ())
 
-        self._work.wait(look)
+        self._work.wait(check_for_deviation)
 
     def is_completed(self) -> bool:
         return self._work.is_completed()
@@ -80,15 +79,15 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
     def __init__(self, inner: ReconfigurableProcessGroup) -> None:
         self._inner = inner
         # Maps the name of each large operation to the name that last followed it in this quorum.
-        self._next: dict[str, str] = {}
-        self._last = ""
+        self._successor_of: dict[str, str] = {}
+        self._last_operation = ""
 
-    def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
-        """Build the group for a quorum, and return what each member has passed as `said`."""
+    def configure(self, membership: Membership, payload: bytes = b"") -> list[bytes]:
+        """Build the group for a quorum, and return what each member has passed as `payload`."""
         # Forget the order of operations: all must predict alike, and a new member knows no order.
-        self._next = {}
-        self._last = ""
-        return self._inner.configure(membership, said)
+        self._successor_of = {}
+        self._last_operation = ""
+        return self._inner.configure(membership, payload)
 
     def abort(self, up_to: QuorumId) -> None:
         self._inner.abort(up_to)
@@ -120,14 +119,15 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         if is_small:
             tensor.copy_(functools.reduce(_COMBINE[op], self._gather(tensor, what)))
             return Ended()
-        before = self._last
-        self._last = what
-        if self._next.get(before) == what:
-            return Expected(self._inner.allreduce(tensor, op), self._inner.wires, what)
+        previous = self._last_operation
+        self._last_operation = what
+        is_predicted = self._successor_of.get(previous) == what
+        if is_predicted:
+            return _PredictedWork(self._inner.allreduce(tensor, op), self._inner.wires, what)
         self._inner.wires.exchange(what, ())
-        if len(self._next) >= _REMEMBERED_MAX:
-            self._next.clear()
-        self._next[before] = what
+        if len(self._successor_of) >= _SUCCESSORS_MAX:
+            self._successor_of.clear()
+        self._successor_of[previous] = what
         return self._inner.allreduce(tensor, op)
 
     def least(

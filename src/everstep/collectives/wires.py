@@ -25,18 +25,18 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from everstep.collectives.process_group import (
-    Membership,
-)
+from everstep.collectives.process_group import Membership
 from everstep.core.types import LocalProtocolError
 from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
 from everstep.net.peer_auth import Badge, Call, Gate, wait_for
 
 CONNECT_TIMEOUT_S = 10.0
-# How long `who_left` waits, since the kernel closes a dead process's connections one by one.
-_LEAVES_WITHIN_MS = 10
+# `who_left` has to wait, since the kernel closes a dead process's connections one by one.
+_WHO_LEFT_TIMEOUT_MS = 10
 # The interval at which `connect` checks whether the wires have been severed.
-_LOOK_S = 0.005
+_POLL_INTERVAL_S = 0.005
+# What `fileno()` returns for a socket that this process has closed.
+_CLOSED_FD = -1
 _BACKLOG = 1024
 _PURPOSE = "votes"
 
@@ -48,8 +48,9 @@ _PURPOSE = "votes"
 # is a checksum of the operation's name. The minimum of -stamp gives the highest stamp, so all
 # members see whether the stamps differ. Unused numbers are zero: every frame has the same size, so
 # that members at different operations can still read each other's frames.
+_STAMPS = 2
 _NUMBERS = 7
-_FRAME = struct.Struct(f"<{2 + _NUMBERS + 1}q")
+_FRAME = struct.Struct(f"<{_STAMPS + _NUMBERS + 1}q")
 _STAMP = struct.Struct("<q")
 _COUNT_SHIFT = 32
 # The maximum bytes of content in one exchange, over all members. A socket's buffer holds more than
@@ -68,15 +69,15 @@ class VotePort(msgspec.Struct, frozen=True, array_like=True):
 class Wires:
     """One member's connections for the votes of one quorum.
 
-    In round k it sends to `ahead[k]`, and receives from `behind[k]`. One thread at a time uses the
-    connections, but any thread may `sever` them (shut them down).
+    There is an outgoing and an incoming connection for each round. One thread at a time uses them,
+    but any thread may `sever` them (shut them down).
     """
 
     def __init__(self, membership: Membership) -> None:
         self.membership = membership
-        self.rounds = (membership.size - 1).bit_length()
-        self.ahead: list[socket.socket] = []
-        self.behind: list[socket.socket | None] = [None] * self.rounds
+        self.rounds = (membership.size - 1).bit_length()  # ceil(log2(size))
+        self.outgoing: list[socket.socket] = []
+        self.incoming: list[socket.socket | None] = [None] * self.rounds
         self.is_severed = False
         # The number of operations so far: calls of `exchange`, and reductions that were issued
         # without an exchange before them (votes.py counts those).
@@ -94,11 +95,11 @@ class Wires:
     def fds(self) -> list[int]:
         """List the descriptors that a forked child must release, without taking a lock."""
         fds = []
-        for one in (*self._connecting, *self.ahead, *self.behind):
-            if isinstance(one, Gate):
-                fds += one.fds()
-            elif one is not None:
-                fds.append(one.fileno())
+        for endpoint in (*self._connecting, *self.outgoing, *self.incoming):
+            if isinstance(endpoint, Gate):
+                fds += endpoint.fds()
+            elif endpoint is not None:
+                fds.append(endpoint.fileno())
         return [fd for fd in fds if fd >= 0]
 
     def sever(self) -> None:
@@ -108,29 +109,28 @@ class Wires:
         descriptor of a closed socket may be reused.
         """
         self.is_severed = True
-        for sock in (*self.ahead, *self.behind):
+        for sock in (*self.outgoing, *self.incoming):
             if sock is not None:
                 with contextlib.suppress(OSError):
                     sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        for one in (*self._connecting, *self.ahead, *self.behind):
-            if one is not None:
-                one.close()
+        for endpoint in (*self._connecting, *self.outgoing, *self.incoming):
+            if endpoint is not None:
+                endpoint.close()
 
     def who_left(self) -> int | None:
         """Return the rank of a directly connected member whose process has ended, or None."""
-        ranks = {sock.fileno(): self.rank_ahead(k) for k, sock in enumerate(self.ahead)}
+        ranks = {sock.fileno(): self.rank_ahead(k) for k, sock in enumerate(self.outgoing)}
         ranks |= {
             sock.fileno(): self.rank_behind(k)
-            for k, sock in enumerate(self.behind)
+            for k, sock in enumerate(self.incoming)
             if sock is not None
         }
         poll = select.poll()
-        # A socket that this process has closed has the descriptor -1.
-        for fd in ranks.keys() - {-1}:
+        for fd in ranks.keys() - {_CLOSED_FD}:
             poll.register(fd, select.POLLRDHUP)
-        return next((ranks[fd] for fd, _ in poll.poll(_LEAVES_WITHIN_MS)), None)
+        return next((ranks[fd] for fd, _ in poll.poll(_WHO_LEFT_TIMEOUT_MS)), None)
 
     def check(self) -> None:
         """Raise StepInterrupted if the wires have been severed."""
@@ -142,7 +142,8 @@ class Wires:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, 0), family=family, backlog=_BACKLOG)
         self._connecting = [listener]
-        self._own_port = VotePort(host, listener.getsockname()[1], secrets.token_bytes(16))
+        _, port, *_ = listener.getsockname()
+        self._own_port = VotePort(host, port, secret=secrets.token_bytes(16))
         return self._own_port
 
     def connect(self, members: Sequence[VotePort]) -> None:
@@ -154,13 +155,13 @@ class Wires:
         (listener,) = self._connecting
         assert isinstance(listener, socket.socket)
         me = self.membership
-        expected = {
+        round_by_name = {
             _name_of_connection(me, self.rank_behind(k), me.rank, k): k for k in range(self.rounds)
         }
         # A Gate accepts connections and a Call makes one. Each end proves that it knows the Badge's
-        # secret. The gate admits only callers that give one of the `expected` connection names.
+        # secret. The gate admits only callers that give one of these connection names.
         badge = Badge(secret=me.token + self._own_port.secret, purpose=_PURPOSE)
-        gate = Gate(listener, badge, expected.__contains__)
+        gate = Gate(listener, badge, round_by_name.__contains__)
         calls: dict[int, Call] = {}
         deadline = time.monotonic() + CONNECT_TIMEOUT_S
         self._connecting = [gate]
@@ -169,28 +170,28 @@ class Wires:
                 calls[round_] = self._call(round_, members[self.rank_ahead(round_)])
             waiting = dict(calls)
             self._connecting += calls.values()
-            while waiting or None in self.behind:
-                wait_for([gate, *waiting.values()], _LOOK_S)
+            while waiting or None in self.incoming:
+                wait_for([gate, *waiting.values()], _POLL_INTERVAL_S)
                 self.check()
-                for sock, about in gate.admit():
-                    _tune(sock, me.timeout_s)
-                    self.behind[expected.pop(about)] = sock
+                for sock, name in gate.admit():
+                    _set_blocking_with_timeout(sock, me.timeout_s)
+                    self.incoming[round_by_name.pop(name)] = sock
                 waiting = {
                     k: call for k, call in waiting.items() if not self._is_connected(k, call)
                 }
                 if time.monotonic() >= deadline:
-                    raise self._not_connected(waiting)
+                    raise self._timeout_error(waiting)
         finally:
             gate.close()
-        self.ahead = [calls[round_].sock for round_ in range(self.rounds)]
+        self.outgoing = [calls[round_].sock for round_ in range(self.rounds)]
         self._connecting = []
-        for sock in self.ahead:
-            _tune(sock, me.timeout_s)
+        for sock in self.outgoing:
+            _set_blocking_with_timeout(sock, me.timeout_s)
 
-    def _not_connected(self, unanswered_rounds: Iterable[int]) -> PeerLost:
+    def _timeout_error(self, unanswered_rounds: Iterable[int]) -> PeerLost:
         """Return an error that names the ranks we could not reach, or that never called us."""
         missing = [self.rank_ahead(k) for k in unanswered_rounds]
-        missing += [self.rank_behind(k) for k, sock in enumerate(self.behind) if sock is None]
+        missing += [self.rank_behind(k) for k, sock in enumerate(self.incoming) if sock is None]
         return PeerLost(
             f"ranks {sorted(set(missing))} did not connect for votes in time", missing[0]
         )
@@ -228,30 +229,30 @@ class Wires:
         self.operations += 1
         stamp = self.operations << _COUNT_SHIFT | zlib.crc32(what.encode())
         padding = [0] * (_NUMBERS - len(numbers))
-        least = [stamp, -stamp, *numbers, *padding]
+        minima = [stamp, -stamp, *numbers, *padding]
         bytes_per_member = len(content)
         for round_ in range(self.rounds):
             # The receiver has the content of 2**round_ members already. It lacks the content of
             # `members_lacking` others, and is sent no more than that.
             members_lacking = self.membership.size - (1 << round_)
-            self._send(round_, least, content[: bytes_per_member * members_lacking])
-            theirs, more = self._receive(round_, is_patient=is_patient)
-            least = list(map(min, least, theirs))
-            content += more
-        lowest_stamp = least[0]
-        highest_stamp = -least[1]
+            self._send(round_, minima, content[: bytes_per_member * members_lacking])
+            peer_minima, peer_content = self._receive(round_, is_patient=is_patient)
+            minima = list(map(min, minima, peer_minima))
+            content += peer_content
+        lowest_stamp, lowest_negated_stamp, *padded_minima = minima
+        highest_stamp = -lowest_negated_stamp
         # All members adopt the highest count, so that their counts agree again after a mismatch.
         self.operations = highest_stamp >> _COUNT_SHIFT
         if lowest_stamp != highest_stamp:
             raise OperationsDiffer(what)
-        return least[2 : 2 + len(numbers)], content
+        return padded_minima[: len(numbers)], content
 
-    def is_asked(self, operation: int) -> bool:
+    def has_pending_exchange(self, operation: int) -> bool:
         """Return whether another member waits in an exchange numbered `operation` or lower.
 
         If so, that member has not begun the reduction that this member has issued as `operation`.
         """
-        for sock in self.behind:
+        for sock in self.incoming:
             assert sock is not None
             with contextlib.suppress(OSError):  # nothing has come
                 head = sock.recv(_STAMP.size, socket.MSG_PEEK | socket.MSG_DONTWAIT)
@@ -263,9 +264,9 @@ class Wires:
 
     def _send(self, round_: int, numbers: list[int], content: bytes) -> None:
         try:
-            self.ahead[round_].sendall(_FRAME.pack(*numbers, len(content)) + content)
+            self.outgoing[round_].sendall(_FRAME.pack(*numbers, len(content)) + content)
         except OSError as error:
-            raise self._lost(self.rank_ahead(round_), error) from None
+            raise self._connection_error(self.rank_ahead(round_), error) from None
 
     def _receive(self, round_: int, *, is_patient: bool) -> tuple[list[int], bytes]:
         *numbers, length = _FRAME.unpack(self._read(round_, _FRAME.size, is_patient))
@@ -276,27 +277,27 @@ class Wires:
         return numbers, self._read(round_, length, is_patient)
 
     def _read(self, round_: int, length: int, is_patient: bool) -> bytes:
-        sock = self.behind[round_]
+        sock = self.incoming[round_]
         peer = self.rank_behind(round_)
         assert sock is not None
-        found = b""
-        while len(found) < length:
+        data = b""
+        while len(data) < length:
             try:
-                part = sock.recv(length - len(found))
+                part = sock.recv(length - len(data))
             except BlockingIOError as error:
-                # The kernel's timeout has run out (see `_tune`).
+                # The kernel's timeout has run out (see `_set_blocking_with_timeout`).
                 if not is_patient:
-                    raise self._lost(peer, error) from None
+                    raise self._connection_error(peer, error) from None
                 self.check()
                 continue
             except OSError as error:
-                raise self._lost(peer, error) from None
+                raise self._connection_error(peer, error) from None
             if not part:
-                raise self._lost(peer, ConnectionResetError("closed by peer"))
-            found += part
-        return found
+                raise self._connection_error(peer, ConnectionResetError("closed by peer"))
+            data += part
+        return data
 
-    def _lost(self, peer: int, error: OSError) -> StepInterrupted:
+    def _connection_error(self, peer: int, error: OSError) -> StepInterrupted:
         """Return PeerLost for a failed connection. After our own `sever`, raise StepInterrupted."""
         self.check()
         return PeerLost(
@@ -308,7 +309,7 @@ def _name_of_connection(membership: Membership, caller: int, called: int, round_
     return f"{membership.keys}{caller} to {called} round {round_}".encode()
 
 
-def _tune(sock: socket.socket, timeout_s: float) -> None:
+def _set_blocking_with_timeout(sock: socket.socket, timeout_s: float) -> None:
     """Make the socket blocking, with a kernel timeout. `settimeout` adds a poll to each call."""
     sock.setblocking(True)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -46,37 +46,37 @@ class WithinGroup:
     def allreduce(self, tensor: Tensor, op: ReduceOp, what: str) -> Work:
         """Combine the ranks' tensors. On the CPU they also compare `what`, the operation's name."""
         if tensor.is_cuda:
-            return _OnStream(self._on_gpu(tensor).allreduce([tensor], allreduce_options(op)))
+            return _GpuWork(self._nccl_group(tensor).allreduce([tensor], allreduce_options(op)))
         return self.on_cpu.allreduce(tensor, op, what)
 
     def reduce_scatter(self, rows: Tensor, what: str) -> Work:
         """Sum `rows` over all ranks. Rank r gets row r of the sum. Its other rows are undefined."""
         if rows.is_cuda:
-            nccl = self._on_gpu(rows)
+            nccl = self._nccl_group(rows)
             # torch before 2.13 has only the second name. The same holds in `all_gather`.
             start = getattr(nccl, "reduce_scatter_single", None) or nccl._reduce_scatter_base
-            return _OnStream(start(rows[self._membership.rank].view(-1), rows.view(-1)))
+            return _GpuWork(start(rows[self._membership.rank].view(-1), rows.view(-1)))
         # Gloo's own reduce-scatter would be no cheaper: it does an allreduce on a copy.
         return self.on_cpu.allreduce(rows, ReduceOp.SUM, what)
 
     def all_gather(self, rows: Tensor) -> Work:
         """Fill `rows` on all ranks. Rank r contributes row r."""
-        own = rows[self._membership.rank]
+        own_row = rows[self._membership.rank]
         if rows.is_cuda:
-            nccl = self._on_gpu(rows)
+            nccl = self._nccl_group(rows)
             start = getattr(nccl, "all_gather_single", None) or nccl._allgather_base
-            return _OnStream(start(rows.view(-1), own.view(-1)))
+            return _GpuWork(start(rows.view(-1), own_row.view(-1)))
         # Small rows fit into one exchange over the direct connections. That call blocks, so the
         # returned Work has already ended.
         if rows.nbytes <= CONTENT_MAX:
-            rows.copy_(self.on_cpu.allgather(own))
+            rows.copy_(self.on_cpu.allgather(own_row))
             return Ended()
-        return _All([self._gloo.broadcast(row, rank) for rank, row in enumerate(rows)])
+        return _CombinedWork([self._gloo.broadcast(row, rank) for rank, row in enumerate(rows)])
 
     def broadcast(self, tensor: Tensor) -> Work:
         """Give every rank the tensor of rank 0."""
         if tensor.is_cuda:
-            return _OnStream(self._on_gpu(tensor).broadcast([tensor], broadcast_options(0)))
+            return _GpuWork(self._nccl_group(tensor).broadcast([tensor], broadcast_options(0)))
         return self._gloo.broadcast(tensor, 0)
 
     def abort(self) -> None:
@@ -88,7 +88,7 @@ class WithinGroup:
         if self._nccl is not None:
             self._nccl.close()
 
-    def _on_gpu(self, tensor: Tensor) -> Any:
+    def _nccl_group(self, tensor: Tensor) -> Any:
         """Return torch's NCCL group of these ranks."""
         if self._nccl is None:
             self._nccl = NcclProcessGroup(tensor.device, environ=self._environ)
@@ -96,7 +96,7 @@ class WithinGroup:
         return self._nccl.torch_group
 
 
-class _OnStream:
+class _GpuWork:
     """An operation on a GPU. `wait` makes the current stream wait for it, and returns at once."""
 
     def __init__(self, work: torch.distributed.Work) -> None:
@@ -109,7 +109,7 @@ class _OnStream:
         return self._work.is_completed()
 
 
-class _All:
+class _CombinedWork:
     """Several operations as one."""
 
     def __init__(self, works: list[Work]) -> None:

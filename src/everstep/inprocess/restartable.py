@@ -233,7 +233,9 @@ class _Run:
             # Each attempt sets RANK and WORLD_SIZE. This restores them at the end.
             stack.enter_context(restored_rank())
             # This makes a plain `init_process_group()` use the attempt's store.
-            stack.enter_context(torch_private.meets_by(self._store_for_process_group))
+            stack.enter_context(
+                torch_private.override_env_rendezvous(self._store_for_process_group)
+            )
             # Freeze all existing objects, so that garbage collections between attempts skip them.
             stack.callback(gc.unfreeze)
             gc.freeze()
