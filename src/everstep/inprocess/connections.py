@@ -1,8 +1,7 @@
 """Shuts down the sockets on which an `es.restartable` function is blocked, so that it raises.
 
 A signal interrupts neither a collective nor a wait on a TCPStore. But both fail once their sockets
-are shut down, which is called *cutting* or *severing* here. interrupt.py decides when to cut. An
-*attempt* is one call of the function on all ranks.
+are *cut*, which `sever` does with `shutdown()`. interrupt.py decides when to cut.
 """
 
 import logging
@@ -22,8 +21,7 @@ from everstep.collectives.sockets import (
 )
 from everstep.core.types import Address
 
-# This is how long it may take to connect to a store.
-CONNECT_S = 5.0
+STORE_CONNECT_TIMEOUT_S = 5.0
 
 _log = logging.getLogger("everstep.restartable")
 
@@ -32,19 +30,19 @@ class Connections:
     """The sockets of this process during one call of the function. One thread uses it at a time."""
 
     def __init__(self) -> None:
-        # These describe the store through which the ranks of this attempt find each other.
+        # These describe the store through which the ranks find each other in this call.
         self.store_port = 0
         self.world_size = 1
 
         self._open_before_call: set[OpenSocket] = set()
-        # These duplicated descriptors keep the severed connections open until the next call. A peer
+        # These duplicated descriptors keep the cut connections open until the next call. A peer
         # that is still in its function may send on such a connection. If it were closed, the peer's
         # Gloo could lose track of that send, and wait for ever for the send to complete.
         self._duplicates: list[socket.socket] = []
         # Sockets are remembered by inode, since a duplicate is the same connection.
-        self._severed_inodes: set[int] = set()
-        self._knocked_inodes: set[int] = set()
-        # These severed connections belong to stores that the script made before the call. The next
+        self._cut_inodes: set[int] = set()
+        self._woken_listener_inodes: set[int] = set()
+        # These cut connections belong to stores that the script made before the call. The next
         # call needs them again.
         self._stores_to_reconnect: dict[OpenSocket, Address] = {}
 
@@ -56,43 +54,47 @@ class Connections:
         """Make every collective of this process fail. Return Gloo's sockets."""
         torch_private.abort_nccl_groups()
         gloo_sockets = watched_by_gloo()
-        self._sever(gloo_sockets)
+        self._cut(gloo_sockets)
         return gloo_sockets
 
     def cut_stores(self, ports_in_use: set[int]) -> None:
-        """Fail every wait at the attempt's store, and at the script's stores on these ports."""
+        """Fail every wait at this call's store, and at the script's stores on these ports."""
         scripts_ports = ports_in_use - {self.store_port}
         to_scripts_stores = find_sockets(_leads_to(scripts_ports), self._open_before_call)
         for opened in to_scripts_stores:
             ends = ends_of(opened)
             if ends is not None and ends.remote is not None:
                 self._stores_to_reconnect[opened] = ends.remote
-        to_own_store = find_sockets(_leads_to({self.store_port}))
+        to_this_calls_store = find_sockets(_leads_to({self.store_port}))
         # Both directions are shut down. With the receiving side alone, a quick reply could still be
         # read, and the store would seem to work.
-        self._sever([*to_scripts_stores, *to_own_store], socket.SHUT_RDWR)
+        self._cut([*to_scripts_stores, *to_this_calls_store], socket.SHUT_RDWR)
 
     def cut_waits_for_peers(self, gloo_sockets: Iterable[OpenSocket]) -> None:
         """Fail every Gloo group that is still waiting for its peers to connect."""
         for opened in gloo_sockets:
             ends = ends_of(opened)
-            if ends is not None and ends.is_listening and opened.inode not in self._knocked_inodes:
-                self._knocked_inodes.add(opened.inode)
+            if (
+                ends is not None
+                and ends.is_listening
+                and opened.inode not in self._woken_listener_inodes
+            ):
+                self._woken_listener_inodes.add(opened.inode)
                 # There is no connection to sever yet. So connect to our own listener as each rank,
                 # and disconnect. Gloo then concludes that those peers have died.
                 knock(ends.local, range(self.world_size))
 
     def cut_all_new(self) -> None:
-        """Sever every connection that has been opened since the function was called."""
+        """Cut every connection that has been opened since the function was called."""
         new = open_sockets() - self._open_before_call
-        self._sever(find_sockets(lambda ends: not ends.is_listening, new))
+        self._cut(find_sockets(lambda ends: not ends.is_listening, new))
 
     def reconnect_stores(self) -> None:
-        """Reconnect the script's own stores, from before the call, that `cut_stores` severed."""
+        """Reconnect the script's own stores, from before the call, that `cut_stores` has cut."""
         while self._stores_to_reconnect:
             opened, address = self._stores_to_reconnect.popitem()
             try:
-                torch_private.reconnect_store(opened, address, CONNECT_S)
+                torch_private.reconnect_store(opened, address, STORE_CONNECT_TIMEOUT_S)
             except (OSError, RuntimeError) as error:
                 _log.warning(
                     "a store that was made before the call cannot be used any more: %s", error
@@ -100,19 +102,25 @@ class Connections:
 
     def forget_cuts(self) -> None:
         """Forget which sockets were cut, so that they can be cut again to end the next call."""
-        self._severed_inodes.clear()
-        self._knocked_inodes.clear()
+        self._cut_inodes.clear()
+        self._woken_listener_inodes.clear()
 
-    def close_severed(self) -> None:
-        """Close the severed connections. Call it when no peer sends into them any more."""
+    def close_cut_connections(self) -> None:
+        """Close the cut connections. Call it when no peer sends into them any more."""
         while self._duplicates:
             self._duplicates.pop().close()
 
-    def _sever(self, sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> None:
-        new = [opened for opened in sockets if opened.inode not in self._severed_inodes]
-        self._severed_inodes |= {opened.inode for opened in new}
+    def _cut(self, sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> None:
+        new = [opened for opened in sockets if opened.inode not in self._cut_inodes]
+        self._cut_inodes |= {opened.inode for opened in new}
         self._duplicates += sever(new, how)
 
 
 def _leads_to(ports: set[int]) -> Callable[[Ends], bool]:
-    return lambda ends: ends.remote is not None and ends.remote[1] in ports
+    def matches(ends: Ends) -> bool:
+        if ends.remote is None:
+            return False
+        _, port = ends.remote
+        return port in ports
+
+    return matches

@@ -4,7 +4,7 @@ A watching thread uses three means:
 
 - It sends a signal, whose handler raises `Interrupted` in the function. The signal also wakes
   `time.sleep`, a lock or a read.
-- It *cuts* (shuts down) connections, because a signal does not interrupt a collective. The
+- It cuts (shuts down) connections, because a signal does not interrupt a collective. The
   collective then fails by itself (connections.py).
 - If the function has still not ended after a timeout, faulthandler writes every thread's stack and
   ends the whole process. faulthandler's thread runs in C and needs no GIL.
@@ -33,7 +33,7 @@ from everstep.errors import ConfigError
 from everstep.inprocess.connections import Connections
 from everstep.monitor.beats import attach, here
 from everstep.monitor.error_file import handled_error
-from everstep.monitor.page import W_ASKED, W_BEAT, W_ENDS_MS
+from everstep.monitor.page import W_ABORT_REQUESTED, W_ABORT_TIMEOUT_MS, W_BEAT
 
 SIGNAL = signal.SIGRTMIN + 7
 # The interval at which the signal and the cuts are repeated. The function may have caught the
@@ -43,13 +43,13 @@ REPEAT_S = 0.2
 CUT_STORES_AFTER_S = REPEAT_S / 2
 # After this time, every connection that the function has opened is cut.
 CUT_ALL_AFTER_S = 1.0
-# How many times the watching thread checks for a hang within one hang timeout.
-LOOKS_PER_LIMIT = 20
-# The longest interval between two checks, because the agent may report a hang at any time.
-LOOK_S = 1.0
+CHECKS_PER_HANG_TIMEOUT = 20
+# The checks must not be rarer than this, because the agent may report a hang at any time.
+CHECK_INTERVAL_MAX_S = 1.0
 # A rank that waits in a collective gets this multiple of the hang timeout. That way the rank that
 # holds up the collective times out first, and is reported as the one that hangs.
 WAITING_FACTOR = 1.15
+_STDERR_FD = 2
 
 _log = logging.getLogger("everstep.restartable")
 _Result = TypeVar("_Result")
@@ -74,27 +74,27 @@ class _Position(NamedTuple):
 class Interrupter:
     """Calls a function on the main thread, and ends the call on request or when it hangs.
 
-    `call`, `atomic`, `settle` and `finish` are for the main thread. Any thread may call the others.
+    `call`, `atomic` and the clean-up are for the main thread. Any thread may call the rest.
     """
 
     def __init__(
         self,
         *,
-        hang_s: float | None,
-        limit_s: float,
+        hang_timeout_s: float | None,
+        end_timeout_s: float,
         on_failure: Callable[[str], None],
         abort: Callable[[], None],
     ) -> None:
         """Set the limits and the callbacks.
 
-        - `hang_s` is how long the function may make no progress. None means for ever.
-        - `limit_s` is how long ending the function may take.
+        - `hang_timeout_s` is how long the function may make no progress. None means for ever.
+        - `end_timeout_s` is how long ending the function may take.
         - `on_failure` is called with the reason for a failure that the function cannot report
           itself, such as a hang. It runs on another thread.
         - `abort` is called once for each call that ends early, on any thread.
         """
-        self._hang_s = hang_s
-        self._limit_s = limit_s
+        self._hang_timeout_s = hang_timeout_s
+        self._end_timeout_s = end_timeout_s
         self._on_failure = on_failure
         self._abort = abort
         self.connections = Connections()
@@ -110,15 +110,14 @@ class Interrupter:
 
         # A thread holds this lock while it cuts connections or sends the signal. The function holds
         # the lock within an `atomic` block, so nothing interrupts such a block.
-        self._atomic = threading.RLock()
+        self._atomic_lock = threading.RLock()
         self._atomic_depth = 0
         self._has_called_abort = False
         # This is the exception that the function was handling when it was told to end.
         self._handled_before_end: BaseException | None = None
 
-        # These say when the call began, and when the main thread last ran the signal's handler.
-        self._begun_at = 0.0
-        self._alive_at = 0.0
+        self._call_began_at = 0.0
+        self._last_ran_python_at = 0.0
         self._thread = threading.Thread(
             target=self._watch, name="everstep-restartable", daemon=True
         )
@@ -137,7 +136,7 @@ class Interrupter:
         signal.signal(SIGNAL, self._on_signal)
         # Tell the agent that this process can end its function, and how long that may take.
         attach()
-        here.words[W_ENDS_MS] = int(self._limit_s * 1e3)
+        here.words[W_ABORT_TIMEOUT_MS] = int(self._end_timeout_s * 1e3)
         self._thread.start()
         return self
 
@@ -146,16 +145,16 @@ class Interrupter:
             self._is_closed = True
             self._changed.notify_all()
         self._thread.join()
-        self.connections.close_severed()
+        self.connections.close_cut_connections()
         faulthandler.cancel_dump_traceback_later()
-        here.words[W_ENDS_MS] = 0
+        here.words[W_ABORT_TIMEOUT_MS] = 0
         _let_agent_watch_again()
         signal.signal(SIGNAL, signal.SIG_DFL)
         _active.clear()
 
     # ---- asking for the function's end
 
-    def renew(self) -> None:
+    def clear_end_reason(self) -> None:
         """Forget why the last call ended, so that the reason does not end the next one.
 
         Call this on the thread that receives the restart server's messages (meeting.py). That
@@ -193,11 +192,11 @@ class Interrupter:
         """
         # The connections that were cut may be closed only when no peer sends into them any more.
         # That is so now, because all ranks have left their last call.
-        self.connections.close_severed()
+        self.connections.close_cut_connections()
         self._has_called_abort = False
         _let_agent_watch_again()
         self.connections.note_open_sockets()
-        self._begun_at = self._alive_at = time.monotonic()
+        self._call_began_at = self._last_ran_python_at = time.monotonic()
         try:
             with self._changed:
                 self._is_running = True
@@ -220,7 +219,7 @@ class Interrupter:
         # This comes first, because no lock may be taken while the signal's handler can still raise.
         self._is_running = False
         # This rank will wait for the others now, and the agent must not take that for a hang.
-        here.say_over(True)
+        here.turn_monitoring_off()
         with self._changed:
             self._changed.notify_all()
             faulthandler.cancel_dump_traceback_later()
@@ -230,46 +229,48 @@ class Interrupter:
     @contextlib.contextmanager
     def atomic(self) -> Iterator[None]:
         """Defer any interruption of the function until the block has ended."""
-        with self._atomic:
+        with self._atomic_lock:
             self._atomic_depth += 1
             try:
                 yield
             finally:
                 self._atomic_depth -= 1
-        self._raise_if_due()
+        self._raise_if_must_end()
 
-    def settle(self) -> None:
+    def begin_clean_up(self) -> None:
         """Begin the clean-up after an early end: fail collectives, reconnect the script's stores.
 
-        The process ends unless `finish` follows within `limit_s`.
+        The process ends unless `finish_clean_up` follows within `end_timeout_s`.
         """
-        _end_process_after(self._limit_s)
-        with self._atomic:
+        _end_process_after(self._end_timeout_s)
+        with self._atomic_lock:
             # Drop the exception, since its frames keep the function's locals (a TCPStore) alive.
             self._handled_before_end = None
             self._cut()
             self.connections.reconnect_stores()
 
-    def finish(self) -> None:
-        """End the clean-up, and cancel the deadline that `settle` has set."""
+    def finish_clean_up(self) -> None:
+        """Cancel the deadline that `begin_clean_up` has set."""
         # If the agent has asked for the end of this call, that request is now fulfilled.
-        here.words[W_ASKED] = 0
+        here.words[W_ABORT_REQUESTED] = 0
         faulthandler.cancel_dump_traceback_later()
         self.connections.forget_cuts()
 
     def _on_signal(self, _number: int, _frame: object) -> None:
-        self._alive_at = time.monotonic()
-        self._raise_if_due()
+        self._last_ran_python_at = time.monotonic()
+        self._raise_if_must_end()
 
-    def _raise_if_due(self) -> None:
+    def _raise_if_must_end(self) -> None:
         """Raise Interrupted if the function must end.
 
         It is not raised within an `atomic` block, an import, or the function's own clean-up.
         """
-        if not self._must_end() or self._atomic_depth or self._is_cleaning_up(sys.exc_info()[1]):
+        if not self._must_end() or self._atomic_depth > 0:
             return
-        if not _is_importing():
-            raise Interrupted(self._end_reason)
+        _, handled, _ = sys.exc_info()
+        if self._is_cleaning_up(handled) or _is_importing():
+            return
+        raise Interrupted(self._end_reason)
 
     # ---- both threads
 
@@ -279,12 +280,12 @@ class Interrupter:
     def _is_cleaning_up(self, handled: BaseException | None) -> bool:
         """Return whether the function handles an exception that came after it was told to end.
 
-        If so, the function is in its `except` or `finally` blocks, which may run for `limit_s`.
+        If so, it is in its `except` or `finally` blocks, which may run for `end_timeout_s`.
         """
         return handled is not None and handled is not self._handled_before_end
 
     def _cut(self, *, stores_too: bool = False, all_new: bool = False) -> None:
-        """Make every collective of this process fail. The caller holds `_atomic`.
+        """Make every collective of this process fail. The caller holds `_atomic_lock`.
 
         `stores_too` also cuts the waits for stores and peers that occur in `init_process_group`.
         `all_new` also cuts every connection that the function has opened.
@@ -310,48 +311,52 @@ class Interrupter:
         """
         # `_leave` takes the same lock to cancel the deadline.
         with self._changed:
-            if self._is_running and self._hang_s is not None:
-                _end_process_after(self._hang_s + self._limit_s)
+            if self._is_running and self._hang_timeout_s is not None:
+                _end_process_after(self._hang_timeout_s + self._end_timeout_s)
 
     # ---- the watching thread
 
     def _watch(self) -> None:
-        look_s = LOOK_S if self._hang_s is None else min(LOOK_S, self._hang_s / LOOKS_PER_LIMIT)
+        interval_s = CHECK_INTERVAL_MAX_S
+        if self._hang_timeout_s is not None:
+            interval_s = min(interval_s, self._hang_timeout_s / CHECKS_PER_HANG_TIMEOUT)
         while True:
             with self._changed:
-                is_due = self._changed.wait_for(lambda: self._is_closed or self._must_end(), look_s)
+                must_end = self._changed.wait_for(
+                    lambda: self._is_closed or self._must_end(), interval_s
+                )
                 if self._is_closed:
                     return
-                if is_due:
-                    _end_process_after(self._limit_s)
-            if is_due:
+                if must_end:
+                    _end_process_after(self._end_timeout_s)
+            if must_end:
                 self._end_function()
             elif self._is_running:
-                self._look_for_hang()
+                self._check_for_hang()
 
-    def _look_for_hang(self) -> None:
+    def _check_for_hang(self) -> None:
         """Make the function fail if it hangs.
 
-        A function that sends heartbeats counts as hung when they stop for `hang_s`. Any other
-        function counts as hung when the main thread runs no Python code for that long.
+        A function that sends heartbeats counts as hung when they stop for `hang_timeout_s`. Any
+        other function counts as hung when the main thread runs no Python code for that long.
         """
-        if here.words[W_ASKED]:
+        if here.words[W_ABORT_REQUESTED]:
             self.fail(f"it hangs{self._position().at_line}, as its agent says")
-        if self._hang_s is None:
+        if self._hang_timeout_s is None:
             return
         self._renew_process_deadline()
         # This only simulates the signal, so it interrupts no blocking call. The handler runs as
-        # soon as the main thread executes Python code, and records that time in `_alive_at`.
+        # soon as the main thread executes Python code, and records that time.
         _thread.interrupt_main(SIGNAL)  # type: ignore[arg-type]  # any number will do
-        # W_BEAT is the time of the last heartbeat, in nanoseconds.
-        beat_at = here.words[W_BEAT] / 1e9
-        progress_at = beat_at if beat_at > self._begun_at else self._alive_at
+        heartbeat_at = here.words[W_BEAT] / 1e9
+        sends_heartbeats = heartbeat_at > self._call_began_at
+        progress_at = heartbeat_at if sends_heartbeats else self._last_ran_python_at
         position = self._position()
-        limit_s = self._hang_s
+        timeout_s = self._hang_timeout_s
         if waits_for_others(position.stack):
-            limit_s *= WAITING_FACTOR
-        if time.monotonic() - progress_at >= limit_s:
-            self.fail(f"it hangs{position.at_line}: no progress for {self._hang_s:g} s")
+            timeout_s *= WAITING_FACTOR
+        if time.monotonic() - progress_at >= timeout_s:
+            self.fail(f"it hangs{position.at_line}: no progress for {self._hang_timeout_s:g} s")
 
     def _position(self) -> _Position:
         """Return where the main thread is now."""
@@ -369,20 +374,20 @@ class Interrupter:
     def _end_function(self) -> None:
         """Cut connections and send the signal until the function ends. Later rounds cut more."""
         began_at = time.monotonic()
-        with self._atomic:
+        with self._atomic_lock:
             if not self._must_end():
                 return
             self._handled_before_end = handled_error()
         _log.info("ended%s: %s", self._position().at_line, self._end_reason)
         while True:
-            with self._atomic:
+            with self._atomic_lock:
                 if not self._must_end():
                     return
                 is_stuck = not self._is_cleaning_up(handled_error())
-                took_s = time.monotonic() - began_at
+                elapsed_s = time.monotonic() - began_at
                 self._cut(
-                    stores_too=is_stuck and took_s > CUT_STORES_AFTER_S,
-                    all_new=is_stuck and took_s > CUT_ALL_AFTER_S,
+                    stores_too=is_stuck and elapsed_s > CUT_STORES_AFTER_S,
+                    all_new=is_stuck and elapsed_s > CUT_ALL_AFTER_S,
                 )
                 signal.pthread_kill(threading.main_thread().ident or 0, SIGNAL)
             with self._changed:
@@ -424,12 +429,12 @@ def _is_importing() -> bool:
     return False
 
 
-def _end_process_after(limit_s: float) -> None:
+def _end_process_after(timeout_s: float) -> None:
     """Have faulthandler write all stacks to the log and end the process. That needs no GIL.
 
     A later call replaces the deadline, and `cancel_dump_traceback_later` removes it.
     """
-    faulthandler.dump_traceback_later(limit_s, exit=True, file=2)
+    faulthandler.dump_traceback_later(timeout_s, exit=True, file=_STDERR_FD)
 
 
 def _let_agent_watch_again() -> None:
@@ -437,7 +442,7 @@ def _let_agent_watch_again() -> None:
 
     The last heartbeat is moved to now, so that the wait for other ranks does not count as a hang.
     """
-    here.say_over(False)
+    here.turn_monitoring_on()
     if here.words[W_BEAT]:
         here.words[W_BEAT] = time.monotonic_ns()
 

@@ -37,8 +37,9 @@ def collect_garbage() -> None:
     gc.collect()
     if len(gc.get_objects()) > OBJECTS_MAX:
         tensors = [thing for thing in gc.get_objects() if issubclass(type(thing), torch.Tensor)]
-        # The list itself is one referrer.
-        if len(gc.get_referrers(*tensors)) <= 1:
+        # The list `tensors` is itself one referrer.
+        has_other_referrers = len(gc.get_referrers(*tensors)) > 1
+        if not has_other_referrers:
             gc.freeze()
 
 

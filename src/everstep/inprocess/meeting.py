@@ -31,53 +31,52 @@ from everstep.settings.worker_environment import master_address
 
 PURPOSE = "restartable"
 # The server ends if no rank connects within this time. The rank that starts it connects at once.
-FIRST_WITHIN_S = 60.0
+FIRST_RANK_TIMEOUT_S = 60.0
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 _BACKLOG = 4096
-_POLL_S = 1.0
+_POLL_INTERVAL_S = 1.0
 
-# The callback that gets each message from the server.
-Hear = Callable[[ToRank], None]
-_to_rank: msgspec.msgpack.Decoder[ToRank] = msgspec.msgpack.Decoder(ToRank)
-_from_rank: msgspec.msgpack.Decoder[FromRank] = msgspec.msgpack.Decoder(FromRank)
+MessageHandler = Callable[[ToRank], None]
+_to_rank_decoder: msgspec.msgpack.Decoder[ToRank] = msgspec.msgpack.Decoder(ToRank)
+_from_rank_decoder: msgspec.msgpack.Decoder[FromRank] = msgspec.msgpack.Decoder(FromRank)
 
 # Counts how often the script has invoked a restartable function. It is the same on every rank.
-_calls = itertools.count()
+_invocations = itertools.count()
 # The server processes that this process has started. Each exits by itself, and is reaped later.
 _servers: list["subprocess.Popen[bytes]"] = []
 
 
 class OneRank:
-    """Stands in for the server in a world of one rank. It calls `hear` within `send`."""
+    """Stands in for the server in a world of one rank. It calls `on_message` within `send`."""
 
     host = "127.0.0.1"
 
-    def __init__(self, hear: Hear) -> None:
-        self._calls = Calls(Terms(size=1), 0.0)
-        self._hear = hear
+    def __init__(self, on_message: MessageHandler) -> None:
+        self._calls = Calls(Terms(size=1), now=0.0)
+        self._on_message = on_message
 
     def send(self, message: FromRank) -> None:
-        for _, reply in self._calls.receive(0, message, 0.0):
-            self._hear(reply)
+        for _, reply in self._calls.receive(0, message, now=0.0):
+            self._on_message(reply)
 
     def close(self) -> None:
         pass
 
 
 class Link:
-    """A rank's connection to the server. It calls `hear` on a thread of its own."""
+    """A rank's connection to the server. It calls `on_message` on a thread of its own."""
 
-    def __init__(self, sock: socket.socket, host: str, hear: Hear) -> None:
+    def __init__(self, sock: socket.socket, host: str, on_message: MessageHandler) -> None:
         self.host = host
         self._sock = sock
-        self._hear = hear
+        self._on_message = on_message
         self._thread = threading.Thread(
-            target=self._listen, name="everstep-restartable-link", daemon=True
+            target=self._receive_messages, name="everstep-restartable-link", daemon=True
         )
         self._thread.start()
 
     def send(self, message: FromRank) -> None:
-        # The listening thread reports a lost connection.
+        # The receiving thread reports a lost connection.
         with contextlib.suppress(OSError):
             self._sock.sendall(frame(message))
 
@@ -87,19 +86,19 @@ class Link:
         self._thread.join()
         self._sock.close()
 
-    def _listen(self) -> None:
+    def _receive_messages(self) -> None:
         read = functools.partial(read_exactly, self._sock)
         with contextlib.suppress(OSError):
             while True:
-                self._hear(read_message(read, _to_rank, FRAME_BYTES_MAX))
-        self._hear(Over("this rank has lost its connection to the others"))
+                self._on_message(read_message(read, _to_rank_decoder, FRAME_BYTES_MAX))
+        self._on_message(Over("this rank has lost its connection to the others"))
 
 
 # Both classes have `host`, the address at which the other ranks reach this process.
 Meeting = OneRank | Link
 
 
-def meet(group: GroupSettings, terms: Terms, hear: Hear) -> tuple[Meeting, object]:
+def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tuple[Meeting, object]:
     """Connect this rank to the server, which rank 0 starts.
 
     Return the connection, and the launcher's store, through which the ranks find the server. The
@@ -107,14 +106,14 @@ def meet(group: GroupSettings, terms: Terms, hear: Hear) -> tuple[Meeting, objec
     or one of torch's errors if ranks do not come in time.
     """
     if group.size == 1:
-        return OneRank(hear), None
+        return OneRank(on_message), None
     # The server's process must not import torch. torch's stubs do not export this name.
     from torch.distributed import rendezvous  # type: ignore[attr-defined]
 
     store, _, _ = next(rendezvous("env://", timeout=timedelta(seconds=terms.join_timeout_s)))
     deadline = time.monotonic() + terms.join_timeout_s
     address = master_address()
-    key = f"everstep/restartable/{next(_calls)}"
+    key = f"everstep/restartable/{next(_invocations)}"
     # If rank 0's process has been started again, the key and the server are there already.
     if group.rank == 0 and not store.check([key]):
         store.set(key, json.dumps(_start_server(address, terms)))
@@ -127,9 +126,10 @@ def meet(group: GroupSettings, terms: Terms, hear: Hear) -> tuple[Meeting, objec
     tune(sock)
     # On the server's host, other ranks reach this one at the server's address. Elsewhere they use
     # the local address of this connection.
-    own_host = sock.getsockname()[0]
-    is_on_servers_host = own_host == sock.getpeername()[0]
-    return Link(sock, address if is_on_servers_host else own_host, hear), store
+    own_host, *_ = sock.getsockname()
+    servers_host, *_ = sock.getpeername()
+    is_on_servers_host = own_host == servers_host
+    return Link(sock, address if is_on_servers_host else own_host, on_message), store
 
 
 def _start_server(address: str, terms: Terms) -> tuple[int, str]:
@@ -154,7 +154,8 @@ def _start_server(address: str, terms: Terms) -> tuple[int, str]:
             stdin.write(msgspec.json.encode((terms, _secret(nonce).hex())))
         # `poll` reaps the earlier servers that have exited.
         _servers[:] = [server, *(old for old in _servers if old.poll() is None)]
-        return listener.getsockname()[1], nonce
+        _, port, *_ = listener.getsockname()
+        return port, nonce
 
 
 def _secret(nonce: str) -> bytes:
@@ -168,7 +169,7 @@ def listen(address: str) -> socket.socket:
     torch's stores do.
     """
     if is_loopback(address):
-        family = socket.getaddrinfo(address, 0)[0][0]
+        family, *_ = socket.getaddrinfo(address, 0)[0]
         return socket.create_server((address, 0), family=family, backlog=_BACKLOG)
     if socket.has_dualstack_ipv6():
         return socket.create_server(
@@ -181,24 +182,21 @@ def listen(address: str) -> socket.socket:
 
 
 class _Server:
-    """Passes the ranks' messages to the rules of calls.py, and sends out their answers.
-
-    Each rank sends its number in the handshake, so `connection.about` is the rank.
-    """
+    """Passes the ranks' messages to the rules of calls.py, and sends out their answers."""
 
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
         # The gate admits only callers that know the secret, and whose `about` is a number.
         gate = Gate(listener, Badge(secret=bytes.fromhex(secret), purpose=PURPOSE), bytes.isdigit)
-        self._server = FrameServer(gate, self, _from_rank, FRAME_BYTES_MAX)
+        self._server = FrameServer(gate, self, _from_rank_decoder, FRAME_BYTES_MAX)
         self._calls = Calls(terms, time.monotonic())
-        self._ranks: dict[int, Connection] = {}
-        # The deadline for the first rank to connect. Until then the server runs even without ranks.
-        self._first_rank_by = time.monotonic() + FIRST_WITHIN_S
+        self._connections: dict[int, Connection] = {}
+        # Until this time the server runs even without ranks.
+        self._first_rank_deadline = time.monotonic() + FIRST_RANK_TIMEOUT_S
 
     def serve(self) -> None:
         """Serve until the last rank has left."""
-        while self._ranks or time.monotonic() < self._first_rank_by:
-            wait_s = _POLL_S
+        while self._connections or time.monotonic() < self._first_rank_deadline:
+            wait_s = _POLL_INTERVAL_S
             if (deadline := self._calls.next_deadline()) is not None:
                 wait_s = min(wait_s, max(0.0, deadline - time.monotonic()))
             self._server.poll(wait_s)
@@ -209,30 +207,35 @@ class _Server:
                 self._disconnect(rank)
 
     def on_connect(self, connection: Connection) -> None:
-        rank = int(connection.about)
+        rank = _rank_of(connection)
         # A restarted rank may connect before the server has noticed that its old connection died.
         self._disconnect(rank)
         tune(connection.sock)
-        self._ranks[rank] = connection
+        self._connections[rank] = connection
         # From now on, the server ends as soon as no rank is connected.
-        self._first_rank_by = 0.0
+        self._first_rank_deadline = 0.0
 
     def on_message(self, connection: Connection, message: FromRank) -> None:
-        self._send(self._calls.receive(int(connection.about), message, time.monotonic()))
+        self._send(self._calls.receive(_rank_of(connection), message, time.monotonic()))
 
     def on_disconnect(self, connection: Connection) -> None:
-        rank = int(connection.about)
-        del self._ranks[rank]
+        rank = _rank_of(connection)
+        del self._connections[rank]
         self._send(self._calls.lose(rank, time.monotonic()))
 
     def _disconnect(self, rank: int) -> None:
-        if rank in self._ranks:
-            self._server.disconnect(self._ranks[rank])
+        if rank in self._connections:
+            self._server.disconnect(self._connections[rank])
 
     def _send(self, messages: list[Send]) -> None:
         for rank, message in messages:
-            if rank in self._ranks:
-                self._server.send(self._ranks[rank], frame(message))
+            if rank in self._connections:
+                self._server.send(self._connections[rank], frame(message))
+
+
+def _rank_of(connection: Connection) -> int:
+    """Return the rank that the caller has named in its handshake."""
+    return int(connection.about)
 
 
 if __name__ == "__main__":

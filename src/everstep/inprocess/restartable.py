@@ -2,7 +2,7 @@
 
 No process is restarted. The idea comes from `inprocess.Wrapper` in NVIDIA's resiliency extension.
 
-In this folder an *attempt* is one call of the function on all ranks. A small server (meeting.py)
+In this file an *attempt* is one call of the function on all ranks. A small server (meeting.py)
 makes the ranks begin and end each attempt together, by the rules in core/restarts/calls.py.
 interrupt.py ends a running function.
 
@@ -46,10 +46,10 @@ from everstep.core.restarts.calls import (
     Terms,
     ToRank,
 )
-from everstep.core.types import host_and_port, joined
+from everstep.core.types import Address, host_and_port, joined
 from everstep.errors import ConfigError, NotRestarted
 from everstep.inprocess import leftovers
-from everstep.inprocess.connections import CONNECT_S
+from everstep.inprocess.connections import STORE_CONNECT_TIMEOUT_S
 from everstep.inprocess.interrupt import Interrupted, Interrupter
 from everstep.inprocess.meeting import Meeting, listen, meet
 from everstep.monitor.beats import here
@@ -63,12 +63,12 @@ _Message = TypeVar("_Message")
 
 # This is the rank of a process that takes no part in an attempt.
 SPARE = -1
-# Attempt n numbers its process groups from n * GROUPS_MAX on. The numbers must not repeat, since an
+# Attempt n numbers its process groups from n * GROUPS_PER_ATTEMPT_MAX on. The numbers must not repeat, since an
 # old store may still hold the addresses that were published under them.
-GROUPS_MAX = 1_000_000
+GROUPS_PER_ATTEMPT_MAX = 1_000_000
 # The server's timeout for ending the function is this much longer than the rank's own timeout. The
 # rank's timeout should expire first, because the rank can report more about the cause.
-LATE_S = 5.0
+SERVER_GRACE_S = 5.0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -165,14 +165,14 @@ class restartable:  # noqa: N801  # used like a function
 
         @functools.wraps(function)
         def call(*args: object, **kwargs: object) -> _Result:
-            def once(attempt: Attempt) -> _Result:
+            def call_once(attempt: Attempt) -> _Result:
                 if position is None:
                     return function(*args, **kwargs)
                 if len(args) < position:
                     return function(*args, **kwargs, attempt=attempt)
                 return function(*args[:position], attempt, *args[position:], **kwargs)
 
-            return cast(_Result, _Run(self, once).run())
+            return cast(_Result, _Run(self, call_once).run())
 
         return call
 
@@ -180,7 +180,7 @@ class restartable:  # noqa: N801  # used like a function
 class _Run:
     """One invocation of a restartable function by the script, with all its attempts.
 
-    Its methods run on the main thread. Only `_send`, `_hear` and `_call_abort` also run on others.
+    Only `_send`, `_on_message` and `_call_abort` may run on another thread than the main one.
     """
 
     def __init__(self, options: restartable, function: Callable[[Attempt], object]) -> None:
@@ -194,11 +194,10 @@ class _Run:
         # The TCPStore from which the attempts create their process groups. Before the first
         # attempt, this field holds the launcher's store instead, so that it is not freed.
         self._store: object = None
-        self._store_at = ("", 0)
+        self._store_address: Address = ("", 0)
         self._hosts_store = False
-        # This counts the attempt's `init_process_group` calls that have used the store. It is the
-        # same on all ranks.
-        self._store_uses = 0
+        # This counts only the attempt's calls that have used the store. It is the same on all ranks.
+        self._init_process_group_calls = 0
 
         # What this rank's function raised in the last attempt, and when that attempt ended.
         self._error: BaseException | None = None
@@ -206,8 +205,8 @@ class _Run:
         # `_warn_of_threads` skips these: they existed before the call, or were reported already.
         self._known_threads = set(threading.enumerate())
         self._interrupter = Interrupter(
-            hang_s=options.hang_timeout_s,
-            limit_s=options.end_timeout_s,
+            hang_timeout_s=options.hang_timeout_s,
+            end_timeout_s=options.end_timeout_s,
             on_failure=lambda why: self._send(Failed(why)),
             abort=self._call_abort,
         )
@@ -224,11 +223,11 @@ class _Run:
             size=self._group.size,
             min_ranks=options.min_ranks,
             join_timeout_s=options.join_timeout_s,
-            end_timeout_s=options.end_timeout_s + LATE_S,
+            end_timeout_s=options.end_timeout_s + SERVER_GRACE_S,
         )
         with contextlib.ExitStack() as stack:
             stack.enter_context(self._interrupter)
-            self._meeting, self._store = meet(self._group, terms, self._hear)
+            self._meeting, self._store = meet(self._group, terms, self._on_message)
             stack.enter_context(contextlib.closing(self._meeting))
             # Each attempt sets RANK and WORLD_SIZE. This restores them at the end.
             stack.enter_context(restored_rank())
@@ -240,13 +239,13 @@ class _Run:
             stack.callback(gc.unfreeze)
             gc.freeze()
             while True:
-                is_over, result = self._make_attempt()
-                if is_over:
+                was_last, result = self._make_attempt()
+                if was_last:
                     return result
                 try:
                     self._clean_up()
                 except Exception:
-                    self._show_error(logging.ERROR)
+                    self._log_error(logging.ERROR)
                     raise
 
     def _make_attempt(self) -> tuple[bool, object]:
@@ -265,14 +264,15 @@ class _Run:
             # This is the boundary to the script's code. `sys.exit(0)` counts as a return, and is
             # raised again when all ranks have finished.
             if is_failure(error):
-                self._send(Failed(_described(error)))
+                self._send(Failed(_describe(error)))
                 if not _is_worth_a_restart(error):
                     raise
                 self._error = error
                 return False, None
             clean_exit = error
         self._send(Finished())
-        if isinstance(self._receive(Over, End), End):
+        has_failed_elsewhere = isinstance(self._receive(Over, End), End)
+        if has_failed_elsewhere:
             return False, None
         self._options.completion(self._attempt)
         if clean_exit is not None:
@@ -281,7 +281,7 @@ class _Run:
 
     def _explain_restart(self, begin: Begin) -> None:
         """Log why there is another attempt, or raise if no restart is left."""
-        if not begin.number:
+        if begin.number == 0:
             return
         limit = self._options.max_restarts
         ranks = self._group.size
@@ -292,9 +292,10 @@ class _Run:
                 raise self._error
             raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
         # The culprit is the rank whose failure ended the attempt. Other errors are consequences.
-        self._show_error(logging.ERROR if is_culprit else logging.DEBUG)
+        self._log_error(logging.ERROR if is_culprit else logging.DEBUG)
+        is_first_rank = self._group.rank == begin.ranks[0]
         _log.log(
-            logging.WARNING if self._group.rank == begin.ranks[0] else logging.INFO,
+            logging.WARNING if is_first_rank else logging.INFO,
             "restart %d%s after %.0f ms%s; %s",
             begin.number,
             "" if limit is None else f" of {limit}",
@@ -303,9 +304,9 @@ class _Run:
             cause,
         )
 
-    def _show_error(self, level: int) -> None:
+    def _log_error(self, level: int) -> None:
         if self._error is not None:
-            exc_info = (type(self._error), self._error, _own_traceback(self._error))
+            exc_info = (type(self._error), self._error, _scripts_traceback(self._error))
             _log.log(level, "attempt %d failed here", self._attempt.number, exc_info=exc_info)
 
     def _take_part(self, begin: Begin) -> object:
@@ -332,7 +333,7 @@ class _Run:
         if rank == SPARE:
             return None
         set_rank(rank, len(order))
-        torch_private.number_process_groups(begin.number * GROUPS_MAX)
+        torch_private.number_process_groups(begin.number * GROUPS_PER_ATTEMPT_MAX)
         options.initialize(self._attempt)
         return self._function(self._attempt)
 
@@ -343,32 +344,36 @@ class _Run:
         torch makes DNS lookups for each new connection, one connection after the other.
         """
         if rank == 0:
-            if not self._hosts_store or not _answers(self._store):
+            if not self._hosts_store or not _is_store_alive(self._store):
                 self._host_store()
-            self._send(StoreAt(joined(self._store_at)))
-        store_at = host_and_port(self._receive(StoreAt).address)
+            self._send(StoreAt(joined(self._store_address)))
+        store_address = host_and_port(self._receive(StoreAt).address)
         # If the address has changed, the old store is not probed, since its host may be lost. A
         # spare connects only when it takes part.
-        if rank > 0 and (store_at != self._store_at or not _answers(self._store)):
+        if rank > 0 and (store_address != self._store_address or not _is_store_alive(self._store)):
             self._store = None
             self._hosts_store = False
             self._store = TCPStore(
-                *store_at, wait_for_workers=False, timeout=timedelta(seconds=CONNECT_S)
+                *store_address,
+                wait_for_workers=False,
+                timeout=timedelta(seconds=STORE_CONNECT_TIMEOUT_S),
             )
-            self._store_at = store_at
+            self._store_address = store_address
         # The interrupter needs these to break off an `init_process_group` that is still waiting.
-        self._interrupter.connections.store_port = self._store_at[1]
+        _, store_port = self._store_address
+        self._interrupter.connections.store_port = store_port
         self._interrupter.connections.world_size = world_size
-        self._store_uses = 0
+        self._init_process_group_calls = 0
 
     def _host_store(self) -> None:
         assert self._meeting is not None
         self._store = None
         listener = listen(self._meeting.host)
-        self._store_at = (self._meeting.host, listener.getsockname()[1])
+        _, port, *_ = listener.getsockname()
+        self._store_address = (self._meeting.host, port)
         fd = listener.detach()
         self._store = TCPStore(
-            *self._store_at, is_master=True, wait_for_workers=False, master_listen_fd=fd
+            *self._store_address, is_master=True, wait_for_workers=False, master_listen_fd=fd
         )
         self._hosts_store = True
 
@@ -379,19 +384,19 @@ class _Run:
         `destroy_process_group`.
         """
         assert isinstance(self._store, TCPStore)
-        prefix = f"{self._attempt.number}/{self._store_uses}"
-        self._store_uses += 1
+        prefix = f"{self._attempt.number}/{self._init_process_group_calls}"
+        self._init_process_group_calls += 1
         return PrefixStore(prefix, self._store), self._attempt.rank, self._attempt.world_size
 
     def _clean_up(self) -> None:
         """Free all that the failed attempt left behind, except what the script keeps on purpose."""
         self._ended_at = time.monotonic()
-        # This makes all collectives fail, and sets a deadline: the process ends unless `finish`,
-        # below, is called within `end_timeout_s`.
-        self._interrupter.settle()
+        # This makes all collectives fail. The process ends if the rest exceeds `end_timeout_s`.
+        self._interrupter.begin_clean_up()
         callbacks = self._interrupter.early_end_callbacks
         while callbacks:
-            callbacks.pop()(self._error or Interrupted("its function has ended"))
+            callback = callbacks.pop()
+            callback(self._error or Interrupted("its function has ended"))
         # Close this process's sections (`es.section`) that are still open.
         here.end_all()
         groups = torch_private.destroy_process_groups()
@@ -402,14 +407,14 @@ class _Run:
             # This raises if a CUDA error has made the GPU unusable for this process.
             torch.cuda.synchronize()
         leftovers.collect_garbage()
-        self._free(groups)
+        self._free_groups(groups)
         self._warn_of_threads()
         self._options.health_check(attempt)
-        self._interrupter.finish()
+        self._interrupter.finish_clean_up()
 
-    def _free(self, groups: list[object]) -> None:
+    def _free_groups(self, groups: list[object]) -> None:
         """Free the process groups on another thread, because that takes Gloo a while."""
-        used_scripts_store = bool(groups) and not self._store_uses
+        used_scripts_store = bool(groups) and not self._init_process_group_calls
         # The thread is not a daemon, because it must finish before the interpreter shuts down.
         freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")
         freeing.start()
@@ -432,11 +437,10 @@ class _Run:
         assert self._meeting is not None
         self._meeting.send(message)
 
-    def _hear(self, message: ToRank) -> None:
+    def _on_message(self, message: ToRank) -> None:
         """Take a message from the server. This runs on the link's thread."""
         if isinstance(message, Begin):
-            # Forget why the last attempt ended, so that the same reason does not end the new one.
-            self._interrupter.renew()
+            self._interrupter.clear_end_reason()
         elif isinstance(message, End | Over) and message.why:
             self._interrupter.interrupt(message.why)
         self._inbox.put(message)
@@ -465,7 +469,7 @@ def _is_worth_a_restart(error: BaseException) -> bool:
     return isinstance(error, Exception) and not isinstance(error, ConfigError | NotRestarted)
 
 
-def _answers(store: object) -> bool:
+def _is_store_alive(store: object) -> bool:
     """Return whether the store still works. The interrupter may have cut its connection."""
     try:
         # The check of no keys is only a ping. What counts is that it does not raise.
@@ -474,7 +478,7 @@ def _answers(store: object) -> bool:
         return False
 
 
-def _own_traceback(error: BaseException) -> TracebackType | None:
+def _scripts_traceback(error: BaseException) -> TracebackType | None:
     """Return the error's traceback without Everstep's frames above the script's function."""
     trace = error.__traceback__
     while (
@@ -486,7 +490,7 @@ def _own_traceback(error: BaseException) -> TracebackType | None:
     return trace
 
 
-def _described(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     """Return the error's type, its text and the script's line, for the other ranks."""
     frames = reversed(traceback.extract_tb(error.__traceback__))
     where = own_line([(frame.filename, str(frame.lineno)) for frame in frames])

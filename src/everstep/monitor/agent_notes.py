@@ -14,7 +14,7 @@ _WANTS_GROUPS = "wants-groups"
 _LAST_LINE = "last-line"
 _UNSAVED = "unsaved"
 _SAVED = "saved"
-_SHOWN = "shown-"
+_SHOWN_PREFIX = "shown-"
 
 
 # ---- in a worker
@@ -55,11 +55,11 @@ def was_shown_before(error: BaseException) -> bool:
         return False
     import traceback
 
-    lines = [
+    locations = [
         (frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)
     ]
-    digest = zlib.crc32(ascii((type(error).__name__, lines)).encode())
-    marker = f"{agent_folder()}/{_SHOWN}{digest:08x}"
+    digest = zlib.crc32(ascii((type(error).__name__, locations)).encode())
+    marker = f"{agent_folder()}/{_SHOWN_PREFIX}{digest:08x}"
     try:
         with open(steps_file, "rb") as file:
             # The file holds binary counters and flags. Any nonzero byte counts as progress.
@@ -68,8 +68,10 @@ def was_shown_before(error: BaseException) -> bool:
             return False
         # Only the first worker with this exception can create the marker.
         os.close(os.open(marker, os.O_CREAT | os.O_EXCL))
-    except OSError as problem:
-        return isinstance(problem, FileExistsError)
+    except FileExistsError:
+        return True
+    except OSError:
+        return False
     return False
 
 

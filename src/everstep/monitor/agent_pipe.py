@@ -19,23 +19,23 @@ from everstep.monitor.beats import attach, warn_once
 from everstep.monitor.events import REASON_CHARS_MAX, WorkloadControlRequest
 
 # This many limits fit into PIPE_BUF, even if their names have the maximum length.
-LIMITS_A_LINE = 7
+LIMITS_PER_LINE = 7
 
 
-def tell_timeouts(timeouts: Mapping[str, float | None]) -> bool:
+def send_timeouts(timeouts: Mapping[str, float | None]) -> bool:
     """Send all limits that the script has calculated. Return whether they went into the pipe."""
-    whole = _line(timeouts=dict(timeouts))
-    if len(whole) <= select.PIPE_BUF:
-        return _write([whole])
+    single_line = _line(timeouts=dict(timeouts))
+    if len(single_line) <= select.PIPE_BUF:
+        return _write([single_line])
     limits = list(timeouts.items())
     lines = [
-        _line(timeouts=dict(limits[first : first + LIMITS_A_LINE]), adds=first > 0)
-        for first in range(0, len(limits), LIMITS_A_LINE)
+        _line(timeouts=dict(limits[start : start + LIMITS_PER_LINE]), adds=start > 0)
+        for start in range(0, len(limits), LIMITS_PER_LINE)
     ]
     return _write(lines)
 
 
-def tell_request(request: WorkloadControlRequest) -> bool:
+def send_request(request: WorkloadControlRequest) -> bool:
     """Send a request of the script. Return whether it went into the pipe."""
     reason = request.description[:REASON_CHARS_MAX]
     return _write([_line(action=request.action.name, reason=reason)])

@@ -1,8 +1,7 @@
 """Records this process's heartbeats and sections, from which its agent detects hangs.
 
-The *agent* is the node's `everstep run`. The *page* is memory that this process shares with the
-agent (page.py). A *section* is a block of the script in `with es.section(name):`, and has a *row*
-in the page.
+They go into the *page*: memory that this process shares with its agent, the node's `everstep run`.
+Each `with es.section(name):` has a row in it (page.py).
 
 Each event is a write of one 64-bit word, which is atomic and so needs no lock. A signal handler
 cannot interrupt an update halfway either, since CPython runs handlers only where a call begins or
@@ -37,12 +36,14 @@ from everstep.monitor.page import (
     show_stacks_on_request,
 )
 from everstep.monitor.sections import SectionHandle, ThreadState, UnwatchedSection
-from everstep.monitor.track import NO_CEILING, Publish, Track
+from everstep.monitor.track import NO_THRESHOLD, Publish, Track
 from everstep.settings.worker_environment import monitor_paths
 
 # Once NAMES_MAX rows are in use, a thread's further sections share one row, which has this name.
 UNWATCHED = "<not watched>"
 MAIN_THREAD = 0
+# The page's last row is a dummy.
+_REAL_ROWS = ROWS_MAX - 1
 
 _log = logging.getLogger("everstep.monitor")
 _warned_of: set[str] = set()
@@ -71,23 +72,20 @@ class Beats:
         self._rows: list[SectionHandle] = []
         self._flags_by_name: dict[str, int] = {UNWATCHED: page.FLAG_JUDGED}
         self._has_warned_of_names = False
-        # Each thread that uses sections has its ThreadState here, as `thread`.
+        # Each thread that uses sections has its ThreadState here, as the attribute `thread`.
         self._local = threading.local()
-        self._other_threads = 0
+        self._last_thread_number = 0
 
-        # A Track counts intervals of one kind, and keeps the longest recent one. These two measure
-        # the time between heartbeats, and the time outside of all sections.
+        # A Track counts intervals of one kind, and keeps the longest recent one.
         self._between_beats = Track(self.publisher(page.W_BEAT_COUNT))
-        self._outside = Track(self.publisher(page.W_OUT_COUNT))
+        self._outside_sections = Track(self.publisher(page.W_OUTSIDE_COUNT))
         self._last_beat_at = 0
-        # The number of intervals between heartbeats. It starts at -1, since the first heartbeat
-        # completes no interval.
-        self._intervals = -1
-        # For speed, `Track.note` is called only for an interval that is longer than `_ceiling`, or
-        # that ends after the time `_due`.
-        self._ceiling = NO_CEILING
-        self._due = 0
-        os.register_at_fork(after_in_child=self._in_child)
+        # This starts at -1, since the first heartbeat completes no interval.
+        self._beat_intervals = -1
+        # For speed, an interval is noted only if it exceeds the threshold, or a refresh is due.
+        self._threshold_ns = NO_THRESHOLD
+        self._refresh_at = 0
+        os.register_at_fork(after_in_child=self._leave_page_after_fork)
 
     # ---- what scripts call
 
@@ -100,10 +98,12 @@ class Beats:
         """
         now = clock()
         self.words[W_BEAT] = now
-        self._intervals += 1
+        self._beat_intervals += 1
         interval = now - self._last_beat_at
-        if interval > self._ceiling or now > self._due:
-            self._ceiling, self._due = self._note_beat(self._intervals, interval, now)
+        if interval > self._threshold_ns or now > self._refresh_at:
+            self._threshold_ns, self._refresh_at = self._note_beat(
+                self._beat_intervals, interval, now
+            )
         self._last_beat_at = now
 
     def section(self, name: str) -> SectionHandle:
@@ -157,7 +157,7 @@ class Beats:
         """
         for number, row in enumerate(list(self._rows)):
             if row.name in names and not row.is_open:
-                self.words[row_start(number) + page.R_SECTION] = 0
+                self.words[row_start(number) + page.R_SECTION] = page.SECTION_UNUSED
 
     def open_rows(self) -> list[SectionHandle]:
         """Return the open sections of all threads."""
@@ -173,24 +173,29 @@ class Beats:
     def rebind(self, words: Words) -> None:
         """Switch to the page `words`, and copy the content of the old page into it."""
         with self._lock:
-            # Do not overwrite the new page's magic number, pid, safety factor and step counters.
-            # The slices leave these out, except for the factor, which is put back afterwards.
-            factor = words[page.W_FACTOR]
-            for part in (slice(page.W_PID + 1, page.W_STEP_PIPE), slice(page.HEADER_WORDS, None)):
+            # The new page keeps its own magic number, pid, step counters and safety factor.
+            header_between_pid_and_steps = slice(page.W_PID + 1, page.W_STEP_PIPE)
+            all_rows = slice(page.HEADER_WORDS, None)
+            factor = words[page.W_SAFETY_FACTOR]
+            for part in (header_between_pid_and_steps, all_rows):
                 words[part] = self.words[part]
-            words[page.W_FACTOR] = factor
+            words[page.W_SAFETY_FACTOR] = factor
             self.words = words
 
     @property
     def safety_factor(self) -> float | None:
         """The agent's ratio of a learned limit to the longest interval, or None without agent."""
-        return self.words[page.W_FACTOR] / page.FACTOR_UNIT or None
+        return self.words[page.W_SAFETY_FACTOR] / page.FACTOR_UNIT or None
 
-    def say_over(self, is_over: bool) -> None:
-        """Tell the agent to stop watching this process or, with False, to watch it again."""
-        self.words[page.W_FLAGS] = page.FLAG_OVER if is_over else 0
+    def turn_monitoring_off(self) -> None:
+        """Tell the agent to stop watching this process."""
+        self.words[page.W_FLAGS] = page.FLAG_MONITORING_OFF
 
-    def _in_child(self) -> None:
+    def turn_monitoring_on(self) -> None:
+        """Tell the agent to watch this process again."""
+        self.words[page.W_FLAGS] = 0
+
+    def _leave_page_after_fork(self) -> None:
         """Leave the parent's page after a fork."""
         # Only the forking thread exists in the child. Another thread may have held the old lock.
         self._lock = threading.Lock()
@@ -204,15 +209,15 @@ class Beats:
 
         An entry with a count of 0 has only warm-up intervals so far (track.py).
         """
-        tracks = [(HEARTBEAT, self._between_beats), (OUTSIDE, self._outside)]
+        tracks = [(HEARTBEAT, self._between_beats), (OUTSIDE, self._outside_sections)]
         tracks += [(row.name, row.track) for row in self._rows]
-        every: dict[str, Observed] = {}
-        merge(every, [(key, track.observed) for key, track in tracks if track.observed.longest_s])
-        return every
+        merged: dict[str, Observed] = {}
+        merge(merged, [(key, track.observed) for key, track in tracks if track.observed.longest_s])
+        return merged
 
     def seed(self, observed: dict[str, Observed]) -> None:
         """Load the intervals that an earlier process measured, as if this one had measured them."""
-        own_tracks = {HEARTBEAT: self._between_beats, OUTSIDE: self._outside}
+        own_tracks = {HEARTBEAT: self._between_beats, OUTSIDE: self._outside_sections}
         for key, intervals in observed.items():
             track = own_tracks[key] if key in own_tracks else self.section(key).track
             track.seed(intervals)
@@ -235,14 +240,14 @@ class Beats:
 
     def _note_beat(self, number: int, interval_ns: int, now: int) -> tuple[int, int]:
         if number == 0:
-            # This is the first heartbeat, so there is no interval yet. `_begin` may switch to the
-            # agent's page, so the heartbeat is written again.
-            self._begin()
+            # This is the first heartbeat, so there is no interval yet.
+            self._run_first_use_hook()
+            # That may have switched to the agent's page, so the heartbeat is written again.
             self.words[W_BEAT] = now
-            return NO_CEILING, 0
+            return NO_THRESHOLD, 0
         return self._between_beats.note(number, interval_ns, now)
 
-    def _begin(self) -> None:
+    def _run_first_use_hook(self) -> None:
         call = self._on_first_use
         self._on_first_use = None
         if call is not None:
@@ -251,12 +256,12 @@ class Beats:
     # ---- allocating rows
 
     def _new_section(self, name: str) -> SectionHandle:
-        self._begin()
+        self._run_first_use_hook()
         _check_name(name)
         with self._lock:
             if not hasattr(self._local, "thread"):
                 self._add_this_thread()
-            number = self._free_row(name, NAMES_MAX)
+            number = self._find_free_row(name, NAMES_MAX)
             if number is None:
                 return self._unwatched_section(name, self._local.thread)
             return self._fill_row(name, number, self._local.thread)
@@ -265,9 +270,9 @@ class Beats:
         if threading.current_thread() is threading.main_thread():
             number = MAIN_THREAD
         else:
-            self._other_threads += 1
-            number = self._other_threads
-        thread = ThreadState(number, self._outside)
+            self._last_thread_number += 1
+            number = self._last_thread_number
+        thread = ThreadState(number, self._outside_sections)
         self._local.thread = thread
         self._local.at_end = _AtThreadEnd(functools.partial(self._release_rows, thread))
 
@@ -280,15 +285,15 @@ class Beats:
             )
         if thread.unwatched_row_start is None:
             # If no row is free, the thread uses the very last one, a dummy that the agent ignores.
-            thread.unwatched_row_start = page.UNCOUNTED_ROW_START
+            thread.unwatched_row_start = page.DUMMY_ROW_START
             # The last row that the agent reads is reserved for the main thread, which trains.
-            rows_max = ROWS_MAX - 1 if thread.number == MAIN_THREAD else ROWS_MAX - 2
-            if (number := self._free_row(UNWATCHED, rows_max)) is not None:
+            rows_max = _REAL_ROWS if thread.number == MAIN_THREAD else _REAL_ROWS - 1
+            if (number := self._find_free_row(UNWATCHED, rows_max)) is not None:
                 self._fill_row(UNWATCHED, number, thread)
                 thread.unwatched_row_start = row_start(number)
         return UnwatchedSection(self, name, thread.unwatched_row_start, thread)
 
-    def _free_row(self, name: str, rows_max: int) -> int | None:
+    def _find_free_row(self, name: str, rows_max: int) -> int | None:
         """Return the index of a row for this name, or None if `rows_max` rows are in use.
 
         A row that an ended thread had for the same name is reused.
@@ -302,7 +307,7 @@ class Beats:
         words = self.words
         start = row_start(number)
         section = SectionHandle(self, name, start, thread)
-        words[start + page.R_SECTION] = 0
+        words[start + page.R_SECTION] = page.SECTION_UNUSED
         words[start + page.R_THREAD] = thread.number
         # A row that is reused from an ended thread needs no new warm-up.
         warm_flag = words[start + page.R_FLAGS] & page.FLAG_WARM
@@ -321,7 +326,7 @@ class Beats:
         """Close the open sections of a thread that has ended, and free its rows for reuse."""
         for number, row in enumerate(self._rows):
             if row.thread is thread:
-                self.words[row_start(number) + page.R_SECTION] = 0
+                self.words[row_start(number) + page.R_SECTION] = page.SECTION_UNUSED
                 row.is_open = False
         # This must come last: from here on, other threads may take the rows.
         thread.has_ended = True
@@ -371,7 +376,8 @@ def _attach(pid: int) -> str:
         warn_once(text, topic="no page")
         return ""
     owner = words[page.W_PID]
-    if owner not in (0, pid) and os.path.exists(f"/proc/{owner}"):
+    has_other_owner = owner not in (0, pid) and os.path.exists(f"/proc/{owner}")
+    if has_other_owner:
         # This is a child of the rank's process. Its heartbeats do not show that the rank is alive.
         return ""
     here.rebind(words)

@@ -1,8 +1,7 @@
 """Hang detection with the API of the RankMonitorClient in NVIDIA's resiliency extension.
 
-The script sends heartbeats, and marks named blocks of code (*sections*). The *agent*, which is the
-node's `everstep run`, ends a rank that exceeds a time limit. This client differs from NVIDIA's on
-purpose:
+The script sends heartbeats, and marks named sections of its code. The agent, which is the node's
+`everstep run`, ends a rank that exceeds a time limit. This client differs from NVIDIA's on purpose:
 
 - It works without a monitor, and warns of that once. The monitor never makes it block or raise.
 - The limit of every open section applies, not only that of the section opened last.
@@ -17,7 +16,7 @@ from typing import Any
 from everstep import __version__
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Observed, is_section
 from everstep.errors import EverstepError
-from everstep.monitor.agent_pipe import tell_request, tell_timeouts
+from everstep.monitor.agent_pipe import send_request, send_timeouts
 from everstep.monitor.beats import Beats, attach, here, warn_once
 from everstep.monitor.events import WorkloadControlRequest
 
@@ -83,7 +82,7 @@ class RankMonitorClient:
     ) -> None:
         del maximum_timeout_s
         self._maximum = maximum
-        self._factor = safety_factor
+        self._safety_factor = safety_factor
         # `_beats` records heartbeats and sections for the agent. `here` is this process's recorder.
         self._beats = here if beats is None else beats
         # The calculated limits. A key is a section's name, HEARTBEAT, or OUTSIDE for the time
@@ -105,16 +104,16 @@ class RankMonitorClient:
                 "this process has no rank monitor: heartbeats and sections are noted, and nobody "
                 "looks at them"
             )
-        # Undo an earlier `shutdown_workload_monitoring`, so that the agent watches this rank again.
-        self._beats.say_over(False)
+        # This undoes an earlier `shutdown_workload_monitoring`.
+        self._beats.turn_monitoring_on()
         if self._timeouts:
-            tell_timeouts(self._timeouts)
+            send_timeouts(self._timeouts)
 
     def shutdown_workload_monitoring(self) -> None:
         """Close all open sections, and ask the agent to watch this rank no more."""
         if self.is_initialized:
             self._beats.end_all()
-            self._beats.say_over(True)
+            self._beats.turn_monitoring_off()
             self.is_initialized = False
 
     def send_heartbeat(self) -> None:
@@ -133,13 +132,20 @@ class RankMonitorClient:
 
     @property
     def hb_timeouts(self) -> HeartbeatTimeouts:
-        return HeartbeatTimeouts(None, self._timeouts.get(HEARTBEAT), HEARTBEAT in self._timeouts)
+        return HeartbeatTimeouts(
+            initial=None,
+            subsequent=self._timeouts.get(HEARTBEAT),
+            were_calculated=HEARTBEAT in self._timeouts,
+        )
 
     @property
     def section_timeouts(self) -> SectionTimeouts:
         sections = {key: limit for key, limit in self._timeouts.items() if is_section(key)}
         return SectionTimeouts(
-            sections, self._timeouts.get(OUTSIDE), frozenset(sections), OUTSIDE in self._timeouts
+            section=sections,
+            out_of_section=self._timeouts.get(OUTSIDE),
+            calculated_sections=frozenset(sections),
+            is_out_of_section_calculated=OUTSIDE in self._timeouts,
         )
 
     def calculate_and_set_hb_timeouts(self, skip_if_not_ready: bool = False) -> bool:
@@ -160,8 +166,8 @@ class RankMonitorClient:
 
         `skip_if_not_ready` and the result are as in `calculate_and_set_hb_timeouts`.
         """
-        every = [key for key in self._beats.observed() if is_section(key)]
-        keys = sorted(every if selected_sections is None else selected_sections)
+        used = [key for key in self._beats.observed() if is_section(key)]
+        keys = sorted(used if selected_sections is None else selected_sections)
         if calc_out_of_section:
             keys.append(OUTSIDE)
         return self._calculate(keys, skip_if_not_ready)
@@ -171,8 +177,8 @@ class RankMonitorClient:
         longest = {key: observed[key].longest_s for key in keys if key in observed}
         if self._maximum is not None:
             # 0 stands for "no interval yet", both in the argument and in the result.
-            of_all = self._maximum([longest.get(key, 0.0) for key in keys])
-            longest = {key: found for key, found in zip(keys, of_all, strict=True) if found > 0}
+            maxima = self._maximum([longest.get(key, 0.0) for key in keys])
+            longest = {key: value for key, value in zip(keys, maxima, strict=True) if value > 0}
         missing = [key for key in keys if key not in longest]
         if missing or not keys:
             if skip_if_not_ready:
@@ -180,13 +186,13 @@ class RankMonitorClient:
             raise RankMonitorClientError(
                 f"no interval to calculate timeouts from: {', '.join(missing) or 'no section'}"
             )
-        factor = self._factor or self._beats.safety_factor or LimitPolicy().safety_factor
+        factor = self._safety_factor or self._beats.safety_factor or LimitPolicy().safety_factor
         for key in keys:
             limit = factor * longest[key]
             # If a limit was calculated before, use the average of the old and the new one.
             before = self._timeouts.get(key)
             self._timeouts[key] = limit if before is None else (limit + before) / 2
-        tell_timeouts(self._timeouts)
+        send_timeouts(self._timeouts)
         return True
 
     def state_dict(self) -> dict[str, Any]:
@@ -216,14 +222,14 @@ class RankMonitorClient:
             {key: Observed(seen["count"], seen["longest_s"]) for key, seen in observed.items()}
         )
         if self.is_initialized and self._timeouts:
-            tell_timeouts(self._timeouts)
+            send_timeouts(self._timeouts)
 
     def send_workload_control_request(self, req: WorkloadControlRequest) -> bool:
         """Send a request to the agent at once. If that fails, warn once and return False."""
-        is_heard = tell_request(req)
-        if not is_heard:
+        is_sent = send_request(req)
+        if not is_sent:
             warn_once(
                 f"nobody hears the request {req.action.name}: this process was not started by "
                 "`everstep run`"
             )
-        return is_heard
+        return is_sent

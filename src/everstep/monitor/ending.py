@@ -17,35 +17,46 @@ from everstep.monitor.events import RankHung
 from everstep.monitor.processes import dump, dump_all
 from everstep.monitor.watched_rank import WatchedRank
 
-# The timeout for the hung rank's stack dump, which usually takes a few milliseconds. It is extended
-# if the rank gets no CPU time (STARVED_S in processes.py).
-DUMP_S = 0.2
-# Up to OTHERS_MAX other ranks dump their stacks too. This is the timeout for all of them together.
-DUMP_OTHERS_S = 0.02
-OTHERS_MAX = 16
+# A stack dump usually takes a few milliseconds. A rank that gets no CPU time is given longer.
+DUMP_TIMEOUT_S = 0.2
+# Some other ranks dump their stacks too. They share one timeout.
+OTHER_RANKS_MAX = 16
+OTHER_DUMPS_TIMEOUT_S = 0.02
 # The extra time that a rank gets to notice the request to abort its restartable function.
-ASKED_S = 2.0
+ABORT_GRACE_S = 2.0
 
 
 class _Kill(NamedTuple):
-    """A SIGKILL due at time `at`, unless the rank exits or aborts its restartable function."""
+    """A SIGKILL that is sent unless the rank exits or aborts its restartable function first."""
 
-    at: float
+    deadline: float
     watched: WatchedRank
 
 
-class Ending:
+class _Blame(NamedTuple):
+    # The rank that the others wait for, or None if that is unknown.
+    culprit: int | None
+    # Each rank that waits, and where it does.
+    waiting: tuple[tuple[int, str], ...]
+
+
+class _Report(NamedTuple):
+    # This is a duplicate, which is closed once the text is written.
+    log_fd: int
+    text: str
+
+
+class RankTerminator:
     """Tracks the ranks that are being ended.
 
     Hold the monitor's lock when calling any method but `write_reports`.
     """
 
     def __init__(self, termination_signal: int, kill_after_s: float) -> None:
-        self._signal = termination_signal
+        self._termination_signal = termination_signal
         self._kill_after_s = kill_after_s
-        self._kills: dict[int, _Kill] = {}
-        # The reports that are not written yet, as (duplicated descriptor of the rank's log, text).
-        self._unwritten: list[tuple[int, str]] = []
+        self._pending_kills: dict[int, _Kill] = {}
+        self._unwritten_reports: list[_Report] = []
 
     def end(self, hung: Hung, ranks: Mapping[int, WatchedRank]) -> RankHung:
         """Begin to end the rank that hangs, and return what was found out about it."""
@@ -59,49 +70,49 @@ class Ending:
             culprit=culprit,
             waiting=waiting,
             stacks=stacks,
-            signal=self._signal,
+            signal=self._termination_signal,
             names={number: rank.name for number, rank in ranks.items()},
         )
         watched.process.why_ended = event.cause
         if watched.log_fd is not None:
             with contextlib.suppress(OSError):
-                self._unwritten.append((os.dup(watched.log_fd), event.report()))
-        # This is the time that the abort may take, or None if no restartable function is running.
-        call_ends_in_s = watched.reader.ask_to_end()
-        if call_ends_in_s is None:
-            _signal(watched, self._signal)
+                self._unwritten_reports.append(_Report(os.dup(watched.log_fd), event.report()))
+        abort_timeout_s = watched.reader.request_abort()
+        if abort_timeout_s is None:
+            # The rank runs no restartable function.
+            _send_signal(watched, self._termination_signal)
             wait_s = self._kill_after_s
         else:
-            wait_s = call_ends_in_s + ASKED_S
+            wait_s = abort_timeout_s + ABORT_GRACE_S
         # A stopped process can react to the signal or the request only after it is continued.
-        _signal(watched, signal.SIGCONT)
-        self._kills[hung.rank] = _Kill(time.monotonic() + wait_s, watched)
+        _send_signal(watched, signal.SIGCONT)
+        self._pending_kills[hung.rank] = _Kill(time.monotonic() + wait_s, watched)
         return event
 
     def next_deadline(self) -> float | None:
-        return min((kill.at for kill in self._kills.values()), default=None)
+        return min((kill.deadline for kill in self._pending_kills.values()), default=None)
 
     def tick(self, now: float) -> list[int]:
         """Kill the ranks whose time is up, unless they have aborted their restartable function.
 
         Return the ranks that have aborted their function in time, and so were not killed.
         """
-        obeyed = []
-        for rank, kill in list(self._kills.items()):
-            if now < kill.at:
+        spared = []
+        for rank, kill in list(self._pending_kills.items()):
+            if now < kill.deadline:
                 continue
-            del self._kills[rank]
-            if kill.watched.reader.has_ended_function:
+            del self._pending_kills[rank]
+            if kill.watched.reader.has_aborted_function:
                 kill.watched.process.why_ended = ""
-                obeyed.append(rank)
+                spared.append(rank)
             else:
-                _signal(kill.watched, signal.SIGKILL)
-        return obeyed
+                _send_signal(kill.watched, signal.SIGKILL)
+        return spared
 
     def forget(self, rank: int) -> None:
         """Forget a rank whose process has ended."""
-        kill = self._kills.pop(rank, None)
-        if kill is not None and kill.watched.reader.has_ended_function:
+        kill = self._pending_kills.pop(rank, None)
+        if kill is not None and kill.watched.reader.has_aborted_function:
             # The rank had aborted its restartable function as asked, so something else ended it.
             kill.watched.process.why_ended = ""
 
@@ -111,8 +122,8 @@ class Ending:
         Call this after the signals are sent, and without the monitor's lock. A write to a hung file
         system then blocks no other thread.
         """
-        while self._unwritten:
-            fd, text = self._unwritten.pop(0)
+        while self._unwritten_reports:
+            fd, text = self._unwritten_reports.pop(0)
             try:
                 # The disk may be full, or the log's reader may have gone.
                 with contextlib.suppress(OSError):
@@ -122,41 +133,41 @@ class Ending:
 
 
 def _take_stacks(hung_rank: int, ranks: Mapping[int, WatchedRank]) -> dict[int, str]:
-    stacks = {hung_rank: dump(ranks[hung_rank].source, time.monotonic() + DUMP_S)}
-    others = [rank for rank in ranks if rank != hung_rank][:OTHERS_MAX]
-    sources = [ranks[rank].source for rank in others]
-    texts = dump_all(sources, time.monotonic() + DUMP_OTHERS_S)
+    stacks = {hung_rank: dump(ranks[hung_rank].stack_source, time.monotonic() + DUMP_TIMEOUT_S)}
+    others = [rank for rank in ranks if rank != hung_rank][:OTHER_RANKS_MAX]
+    sources = [ranks[rank].stack_source for rank in others]
+    texts = dump_all(sources, time.monotonic() + OTHER_DUMPS_TIMEOUT_S)
     stacks.update(zip(others, texts, strict=True))
     return stacks
 
 
-def _blame(hung: Hung, stacks: Mapping[int, str]) -> tuple[int | None, tuple[tuple[int, str], ...]]:
-    """Return the culprit (the rank that others wait for), and (rank, where) for each waiting rank.
+def _blame(hung: Hung, stacks: Mapping[int, str]) -> _Blame:
+    """Work out who waits for whom.
 
-    `hung` lists the waiting ranks, judging by the `es.section` that each rank has recorded in its
-    shared memory (page.py). If `hung` shows no waiting, the stack dumps decide. If the dumps are
-    inconclusive too, the culprit is None.
+    `hung` lists the ranks that wait, judging by their open `es.section` blocks. If it lists none,
+    the stack dumps decide.
     """
     # `blamed_by` is a rank that has run out of time while it waited for the hung rank.
     if hung.waiting or hung.blamed_by is not None:
-        return hung.rank, hung.waiting
-    # A rank's verdict is None if its stacks do not tell whether it waits.
+        return _Blame(hung.rank, hung.waiting)
     verdicts = {rank: waits_for_others(text) for rank, text in stacks.items()}
-    waiters = [rank for rank, waits in verdicts.items() if waits and rank != hung.rank]
+    in_collective = [rank for rank, waits in verdicts.items() if waits]
     working = [rank for rank, waits in verdicts.items() if waits is False]
-    waiting = tuple((rank, "a collective") for rank in waiters)
-    if not waiters and not verdicts[hung.rank]:
-        # Nobody waits. Blame the hung rank if there are other ranks, and all stacks are conclusive.
-        are_all_known = len(stacks) > 1 and None not in verdicts.values()
-        return (hung.rank if are_all_known else None), ()
-    # If the hung rank's stacks tell nothing and no other rank is seen to work, the others can only
-    # be waiting for the hung rank.
-    is_only_candidate = verdicts[hung.rank] is None and not working
+    unknown = [rank for rank, waits in verdicts.items() if waits is None]
+    if not in_collective:
+        # Blame the hung rank if there are other ranks, and all stacks are conclusive.
+        is_conclusive = len(stacks) > 1 and not unknown
+        return _Blame(hung.rank if is_conclusive else None, waiting=())
+    waiting = tuple((rank, "a collective") for rank in in_collective if rank != hung.rank)
+    # If no rank is seen to work, the others can only be waiting for the hung rank.
+    is_only_candidate = hung.rank in unknown and not working
     if hung.rank in working or is_only_candidate:
-        return hung.rank, waiting
-    return (working[0] if len(working) == 1 else None), waiting
+        return _Blame(hung.rank, waiting)
+    if len(working) == 1:
+        return _Blame(working[0], waiting)
+    return _Blame(None, waiting)
 
 
-def _signal(watched: WatchedRank, number: int) -> None:
+def _send_signal(watched: WatchedRank, number: int) -> None:
     with contextlib.suppress(ProcessLookupError, PermissionError):
         watched.process.signal_group(number)

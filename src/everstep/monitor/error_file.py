@@ -23,9 +23,9 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
     path = error_path()
     if error is None or not path or isinstance(error, KeyboardInterrupt) or not is_failure(error):
         return
-    # A worker is the leader of its POSIX process group. Any other process is a child of the script,
-    # and must not write the worker's file.
-    if os.getpid() != os.getpgrp():
+    # A worker leads its POSIX process group. The script's children must not write its file.
+    is_worker = os.getpid() == os.getpgrp()
+    if not is_worker:
         return
     import traceback
 
@@ -34,13 +34,13 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
     stack = "".join(traceback.format_exception(type(error), error, trace))
     # An exit code says little, so look for the reason for which the script exits.
     if isinstance(error, SystemExit) and isinstance(error.code, int):
-        exit_only = "".join(traceback.format_exception(type(error), error, trace, chain=False))
-        if said := _said_by_argparse(trace):
-            stack = exit_only.replace(f"SystemExit: {error.code}", said)
+        stack_of_exit = "".join(traceback.format_exception(type(error), error, trace, chain=False))
+        if message := _argparse_message(trace):
+            stack = stack_of_exit.replace(f"SystemExit: {error.code}", message)
         elif error.__context__ is not None:
             error = error.__context__
             reason = "".join(traceback.format_exception(error))
-            stack = f"{exit_only}\nIt exits because of this:\n{reason}"
+            stack = f"{stack_of_exit}\nIt exits because of this:\n{reason}"
         elif os.path.exists(path):
             # Keep the exception that was written before, which is more informative.
             return
@@ -105,7 +105,7 @@ def handled_error() -> BaseException | None:
     return found[1] if isinstance(found, tuple) else found
 
 
-def _said_by_argparse(trace: TracebackType | None) -> str:
+def _argparse_message(trace: TracebackType | None) -> str:
     """Return argparse's error message if argparse raised the SystemExit of `trace`, or else "".
 
     The exception has only the exit code. The text is a local variable of the innermost frame.

@@ -29,6 +29,7 @@ STACKS_SIGNAL = signal.SIGRTMIN + 6
 # The stacks begin at this byte of the page's file. It is a multiple of every kernel's page size.
 STACKS_OFFSET = 65536
 MAGIC = 0x3330455041475645  # "EVGAPE03"
+WORD_BYTES = 8
 
 # ---- the words of the header
 
@@ -44,16 +45,16 @@ W_BEAT = 4
 W_BEAT_COUNT = 5
 W_BEAT_LONGEST = 6
 # The number of intervals outside of all sections, and the longest such interval.
-W_OUT_COUNT = 8
-W_OUT_LONGEST = 9
+W_OUTSIDE_COUNT = 8
+W_OUTSIDE_LONGEST = 9
 # The agent's safety factor (`--ft-safety-factor`), multiplied by FACTOR_UNIT. A timeout that is
 # derived from past durations is this factor times the longest recent one.
-W_FACTOR = 13
+W_SAFETY_FACTOR = 13
 # How many milliseconds the worker may need to abort a call of its `es.restartable` function. It is
 # 0 if the worker runs no such function.
-W_ENDS_MS = 14
+W_ABORT_TIMEOUT_MS = 14
 # The agent sets this word to ask the worker to abort that call. The worker clears it afterwards.
-W_ASKED = 15
+W_ABORT_REQUESTED = 15
 # The next six words belong to step_hook.py, which counts a script's optimizer steps and dumps its
 # stacks. W_STEP_PIPE is the agent's descriptor of the pipe through which it requests those dumps.
 # It is 0 if the agent does not want steps to be counted.
@@ -62,20 +63,19 @@ W_STEP_PIPE = 58
 W_STEP_PID = 59
 W_STEP_THREAD = 60
 # The number of stack dumps that this thread has written.
-W_STEP_SHOWN = 61
+W_STEP_DUMPS = 61
 # The number of steps that the script has made, and the time of the last optimizer step.
 W_STEPS = 62
 W_STEP_AT = 63
 HEADER_WORDS = 64
 
 FACTOR_UNIT = 1_000_000
-# This bit of W_FLAGS is set when the script has turned monitoring off.
-FLAG_OVER = 1
+# The only bit of W_FLAGS.
+FLAG_MONITORING_OFF = 1
 
 # ---- the words of a row
 
 # This is `nanoseconds << 1 | is_open`: whether the section is open, and when that last changed.
-# It is 0 for a section that has not been used.
 R_SECTION = 0
 # The thread that uses this row, by a number that beats.py assigns. It is not the kernel's id.
 R_THREAD = 1
@@ -87,7 +87,9 @@ R_LONGEST = 4
 R_NAME_BYTES = 5
 R_NAME = 6
 ROW_WORDS = 16
-NAME_BYTES_MAX = 8 * (ROW_WORDS - R_NAME)
+NAME_BYTES_MAX = WORD_BYTES * (ROW_WORDS - R_NAME)
+# The value of R_SECTION for a section that has not been used.
+SECTION_UNUSED = 0
 
 # The bits of R_FLAGS. A *learned limit* is a timeout that is derived from past durations.
 # - FLAG_WAITS: the thread waits for other ranks in this section.
@@ -106,8 +108,8 @@ NAMES_MAX = 500
 ROWS_MAX = 508
 
 WORDS = HEADER_WORDS + ROWS_MAX * ROW_WORDS
-UNCOUNTED_ROW_START = WORDS - ROW_WORDS
-PAGE_BYTES = 8 * WORDS
+DUMMY_ROW_START = WORDS - ROW_WORDS
+PAGE_BYTES = WORD_BYTES * WORDS
 assert PAGE_BYTES <= STACKS_OFFSET
 
 Words = memoryview
@@ -132,7 +134,7 @@ def new_page(safety_factor: float = 0.0) -> tuple[int, Words]:
     os.ftruncate(fd, STACKS_OFFSET)
     words = _map(fd)
     words[W_MAGIC] = MAGIC
-    words[W_FACTOR] = int(safety_factor * FACTOR_UNIT)
+    words[W_SAFETY_FACTOR] = int(safety_factor * FACTOR_UNIT)
     return fd, words
 
 

@@ -1,16 +1,26 @@
 """Reads one rank's heartbeats from its *page*, the memory that it shares with its agent.
 
-This runs in the agent (`everstep run`). page.py has the page's layout. The result is a View, from
-which core/hangs/hang.py detects hangs. A *section* is a block of the script in `with es.section()`.
+The result is a View, from which core/hangs/hang.py detects hangs.
 
-The page is an array of 64-bit *words*: a header, and then one *row* for each section name and
-thread. The W_* constants are indexes into the header, and the R_* constants into a row.
+The page is an array of 64-bit words (page.py): a header, and then one row for each `es.section`
+name and thread. The W_* constants are indexes into the header, and the R_* constants into a row.
 """
+
+from typing import NamedTuple
 
 from everstep.core.hangs.hang import Section, View
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, Observed, merge
 from everstep.monitor import page
 from everstep.monitor.page import ROW_WORDS, ROWS_MAX, Words, row_start
+
+
+class _Intervals(NamedTuple):
+    """What the page says of one kind of interval."""
+
+    # A section's name, HEARTBEAT or OUTSIDE.
+    key: str
+    number: int
+    longest_ns: int
 
 
 class PageReader:
@@ -20,7 +30,7 @@ class PageReader:
         self._words = words
         # A row's name never changes, so it is read only once.
         self._names: list[str] = []
-        self._has_asked_to_end = False
+        self._has_requested_abort = False
 
     @property
     def restarts_itself(self) -> bool:
@@ -28,24 +38,23 @@ class PageReader:
 
         Such a process exits by itself when the function cannot be called again.
         """
-        # The word is the time that the rank may need to abort that function, or 0 without one.
-        return self._words[page.W_ENDS_MS] > 0
+        return self._words[page.W_ABORT_TIMEOUT_MS] > 0
 
-    def ask_to_end(self) -> float | None:
-        """Ask the rank to end the call of its restartable function.
+    def request_abort(self) -> float | None:
+        """Ask the rank to abort the call of its restartable function.
 
         Return how many seconds that may take, or None if the rank runs no such function.
         """
-        ends_ms = self._words[page.W_ENDS_MS]
-        self._has_asked_to_end = ends_ms > 0
-        self._words[page.W_ASKED] = self._has_asked_to_end
-        return ends_ms / 1e3 if ends_ms else None
+        timeout_ms = self._words[page.W_ABORT_TIMEOUT_MS]
+        self._has_requested_abort = timeout_ms > 0
+        self._words[page.W_ABORT_REQUESTED] = self._has_requested_abort
+        return timeout_ms / 1e3 if timeout_ms else None
 
     @property
-    def has_ended_function(self) -> bool:
-        """Whether the rank has aborted its restartable function, as `ask_to_end` requested."""
-        # The rank clears W_ASKED once it has done so.
-        return self._has_asked_to_end and self._words[page.W_ASKED] == 0
+    def has_aborted_function(self) -> bool:
+        """Whether the rank has aborted its restartable function, as it was asked to."""
+        # The rank clears the request once it has done so.
+        return self._has_requested_abort and self._words[page.W_ABORT_REQUESTED] == 0
 
     def read(self, state: str = "", cpu_s: float = 0.0) -> View:
         """Return the page's contents as a View, together with the `state` and `cpu_s` from /proc.
@@ -56,39 +65,38 @@ class PageReader:
         rows = self._read_rows()
         beat_ns = words[page.W_BEAT]
         intervals = [
-            (HEARTBEAT, words[page.W_BEAT_COUNT], words[page.W_BEAT_LONGEST]),
-            (OUTSIDE, words[page.W_OUT_COUNT], words[page.W_OUT_LONGEST]),
+            _Intervals(HEARTBEAT, words[page.W_BEAT_COUNT], words[page.W_BEAT_LONGEST]),
+            _Intervals(OUTSIDE, words[page.W_OUTSIDE_COUNT], words[page.W_OUTSIDE_LONGEST]),
         ]
         sections: list[Section] = []
         # For each thread that has used a section: when it last closed one, or 0 if it never has.
-        closed_ns: dict[int, int] = {}
+        last_closed_ns: dict[int, int] = {}
         # When the rank last left a section in which it waits for other ranks.
-        passed_ns = 0
+        wait_ended_ns = 0
         for name, row in zip(self._names, rows, strict=True):
-            intervals.append((name, row[page.R_COUNT], row[page.R_LONGEST]))
-            # The lowest bit of this word says whether the section is open, and the other bits when
-            # that last changed. The word is 0 if the section has never been entered.
-            if not row[page.R_SECTION]:
+            intervals.append(_Intervals(name, row[page.R_COUNT], row[page.R_LONGEST]))
+            if row[page.R_SECTION] == page.SECTION_UNUSED:
                 continue
-            instant_ns, is_open = divmod(row[page.R_SECTION], 2)
+            # The lowest bit says whether the section is open, and the others since when.
+            since_ns, is_open = divmod(row[page.R_SECTION], 2)
             thread = row[page.R_THREAD]
             flags = row[page.R_FLAGS]
-            closed_ns.setdefault(thread, 0)
+            last_closed_ns.setdefault(thread, 0)
             if is_open:
-                sections.append(_open_section(name, instant_ns, thread, flags))
+                sections.append(_open_section(name, since_ns, thread, flags))
                 continue
-            closed_ns[thread] = max(closed_ns[thread], instant_ns)
+            last_closed_ns[thread] = max(last_closed_ns[thread], since_ns)
             if flags & page.FLAG_WAITS:
-                passed_ns = max(passed_ns, instant_ns)
+                wait_ended_ns = max(wait_ended_ns, since_ns)
         return View(
             heartbeat_at=beat_ns / 1e9 if beat_ns else None,
             sections=tuple(sections),
-            outside_since=_outside_since(sections, closed_ns),
-            passed_at=passed_ns / 1e9 if passed_ns else None,
+            outside_since=_outside_since(sections, last_closed_ns),
+            passed_at=wait_ended_ns / 1e9 if wait_ended_ns else None,
             observed=_observed(intervals),
             state=state,
             cpu_s=cpu_s,
-            is_over=bool(words[page.W_FLAGS] & page.FLAG_OVER),
+            is_over=bool(words[page.W_FLAGS] & page.FLAG_MONITORING_OFF),
         )
 
     def _read_rows(self) -> list[list[int]]:
@@ -113,24 +121,24 @@ def _open_section(name: str, since_ns: int, thread: int, flags: int) -> Section:
     )
 
 
-def _observed(intervals: list[tuple[str, int, int]]) -> dict[str, Observed]:
+def _observed(intervals: list[_Intervals]) -> dict[str, Observed]:
     """Combine the counts and longest intervals by key. Several threads may use the same name."""
     observed: dict[str, Observed] = {}
-    counted = [(key, Observed(count, ns / 1e9)) for key, count, ns in intervals if count]
+    counted = [(it.key, Observed(it.number, it.longest_ns / 1e9)) for it in intervals if it.number]
     merge(observed, counted)
     return observed
 
 
-def _outside_since(open_sections: list[Section], closed_ns: dict[int, int]) -> float | None:
+def _outside_since(open_sections: list[Section], last_closed_ns: dict[int, int]) -> float | None:
     """Return the time at which the training thread left its last section, or None if it is in one.
 
     The main thread counts as the training thread if it uses sections. Otherwise the first thread
     that used a section does. The result is also None if no thread has used one.
     """
-    if not closed_ns:
+    if not last_closed_ns:
         return None
     # The main thread has the number 0. The others are numbered in the order of their first use.
-    training_thread = min(closed_ns)
+    training_thread = min(last_closed_ns)
     if any(section.thread == training_thread for section in open_sections):
         return None
-    return closed_ns[training_thread] / 1e9
+    return last_closed_ns[training_thread] / 1e9

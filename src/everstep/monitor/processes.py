@@ -20,13 +20,14 @@ import msgspec
 from everstep.core.hangs.stacks import child_heading
 from everstep.monitor.page import STACKS_OFFSET, STACKS_SIGNAL
 
-# The polling interval while a stack dump is being written.
-LOOK_S = 0.001
+POLL_INTERVAL_S = 0.001
 # Extra time for the stack dump of a process that is runnable, but gets no CPU time.
-STARVED_S = 0.8
+STARVED_GRACE_S = 0.8
 CHILDREN_MAX = 16
 TEXT_BYTES_MAX = 1 << 20
-# A process in one of these states has ended.
+# The states of a process, as /proc spells them.
+_RUNNABLE = "R"
+_STOPPED = "T"
 GONE = ("", "Z", "X")
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
@@ -63,7 +64,7 @@ def stat(path: str) -> list[str]:
 def process(pid: int) -> Process:
     fields = stat(f"/proc/{pid}/stat")
     if not fields:
-        return Process(pid, "", 0, 0.0)
+        return Process(pid, state="", group=0, cpu_s=0.0)
     ticks = int(fields[_USER_TICKS]) + int(fields[_KERNEL_TICKS])
     return Process(pid, fields[_STATE], int(fields[_GROUP]), ticks / _TICKS_PER_S)
 
@@ -74,7 +75,7 @@ def in_group(group: int) -> list[int]:
     return [pid for pid in pids if process(pid).group == group]
 
 
-def blocking(pid: int, signal_number: int) -> frozenset[int]:
+def _threads_blocking(pid: int, signal_number: int) -> frozenset[int]:
     """Return the threads of a process that block the signal now."""
     try:
         threads = [int(name) for name in os.listdir(f"/proc/{pid}/task")]
@@ -96,10 +97,10 @@ def has_signal(path: str, name: str, signal_number: int) -> bool:
     try:
         with open(path, "rb") as file:
             text = file.read()
-        from_name = text[text.index(name.encode()) :]
-        mask = int(from_name.split(maxsplit=2)[1], 16)
-        return bool(mask & (1 << (signal_number - 1)))
-    except (OSError, ValueError, IndexError):
+        start = text.index(name.encode())
+        _label, hex_mask, *_ = text[start:].split(maxsplit=2)
+        return bool(int(hex_mask, 16) & (1 << (signal_number - 1)))
+    except (OSError, ValueError):
         return False
 
 
@@ -113,11 +114,11 @@ class StackSource(msgspec.Struct, frozen=True):
     fd: int
 
 
-class _Asked(StackSource, frozen=True):
+class _DumpRequest(StackSource, frozen=True):
     """A process that was sent the signal."""
 
-    # Its stacks begin at this byte of the file.
-    from_byte: int
+    # Where its stacks begin in the file.
+    offset: int
     # The threads that already blocked the signal before it was sent, and so are not in its handler.
     blocked_before: frozenset[int]
 
@@ -126,70 +127,72 @@ def dump(source: StackSource, deadline: float) -> str:
     """Return the stacks of a rank followed by those of its children, or "" if there are none.
 
     The call returns by `deadline`, on the monotonic clock. If the machine is so busy that the rank
-    has not run by then, the call takes up to STARVED_S longer.
+    has not run by then, the call takes up to STARVED_GRACE_S longer.
     """
-    text = _await(_ask(source.pid, source.fd), deadline, STARVED_S)
+    text = _await_dump(_request_dump(source.pid, source.fd), deadline, STARVED_GRACE_S)
     # Every other process in the rank's process group counts as its child.
     group = in_group(process(source.pid).group)
     children = [pid for pid in group if pid != source.pid]
     for pid in children[:CHILDREN_MAX]:
         if time.monotonic() >= deadline:
             break
-        if stacks := _await(_ask(pid, source.fd), deadline):
+        if stacks := _await_dump(_request_dump(pid, source.fd), deadline):
             text += child_heading(pid) + stacks
     return text
 
 
 def dump_all(sources: Sequence[StackSource], deadline: float) -> list[str]:
     """Ask several ranks at once for their stacks, and return them. Children are left out."""
-    all_asked = [_ask(source.pid, source.fd) for source in sources]
-    return [_await(asked, deadline) for asked in all_asked]
+    requests = [_request_dump(source.pid, source.fd) for source in sources]
+    return [_await_dump(request, deadline) for request in requests]
 
 
-def _ask(pid: int, fd: int) -> _Asked | None:
+def _request_dump(pid: int, fd: int) -> _DumpRequest | None:
     """Send the signal. Return None if the process is gone, or cannot show its stacks."""
-    if not has_signal(f"/proc/{pid}/status", "SigCgt", STACKS_SIGNAL):
-        # SigCgt lists the signals that the process catches. It has no handler for this one, or none
-        # yet, so the signal would kill it.
+    has_handler = has_signal(f"/proc/{pid}/status", "SigCgt", STACKS_SIGNAL)
+    if not has_handler:
+        # The signal would kill the process.
         return None
-    from_byte = max(os.fstat(fd).st_size, STACKS_OFFSET)
-    asked = _Asked(pid, fd, from_byte, blocking(pid, STACKS_SIGNAL))
+    offset = max(os.fstat(fd).st_size, STACKS_OFFSET)
+    request = _DumpRequest(pid, fd, offset, _threads_blocking(pid, STACKS_SIGNAL))
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, STACKS_SIGNAL)
         # A stopped process handles no signal until it is continued.
-        if process(pid).state == "T":
+        if process(pid).state == _STOPPED:
             os.kill(pid, signal.SIGCONT)
-        return asked
+        return request
     return None
 
 
-def _await(asked: _Asked | None, deadline: float, starved_s: float = 0.0) -> str:
+def _await_dump(request: _DumpRequest | None, deadline: float, grace_s: float = 0.0) -> str:
     """Wait for the stacks, and return as much of them as was written in time.
 
-    A process that is runnable at the deadline is only waiting for a CPU. It gets `starved_s` more.
+    A process that is runnable at the deadline is only waiting for a CPU. It gets `grace_s` more.
     """
-    if asked is None:
+    if request is None:
         return ""
-    while _is_unfinished(asked):
+    while _is_unfinished(request):
         now = time.monotonic()
-        if now >= deadline + starved_s or (now >= deadline and process(asked.pid).state != "R"):
+        if now >= deadline + grace_s:
             break
-        time.sleep(LOOK_S)
-    length = min(_bytes_written(asked), TEXT_BYTES_MAX)
-    return os.pread(asked.fd, length, asked.from_byte).decode(errors="replace")
+        if now >= deadline and process(request.pid).state != _RUNNABLE:
+            break
+        time.sleep(POLL_INTERVAL_S)
+    length = min(_bytes_written(request), TEXT_BYTES_MAX)
+    return os.pread(request.fd, length, request.offset).decode(errors="replace")
 
 
-def _is_unfinished(asked: _Asked) -> bool:
-    is_pending = has_signal(f"/proc/{asked.pid}/status", "ShdPnd", STACKS_SIGNAL)
+def _is_unfinished(request: _DumpRequest) -> bool:
+    is_pending = has_signal(f"/proc/{request.pid}/status", "ShdPnd", STACKS_SIGNAL)
     if is_pending:
         return True
     # A thread blocks the signal while it runs the handler.
-    if blocking(asked.pid, STACKS_SIGNAL) - asked.blocked_before:
+    if _threads_blocking(request.pid, STACKS_SIGNAL) - request.blocked_before:
         return True
     # The kernel removes a signal from the pending mask just before the thread blocks it. In that
     # moment neither mask shows the signal, so a dump without any bytes counts as unfinished too.
-    return not _bytes_written(asked) and process(asked.pid).state not in GONE
+    return not _bytes_written(request) and process(request.pid).state not in GONE
 
 
-def _bytes_written(asked: _Asked) -> int:
-    return max(os.fstat(asked.fd).st_size - asked.from_byte, 0)
+def _bytes_written(request: _DumpRequest) -> int:
+    return max(os.fstat(request.fd).st_size - request.offset, 0)

@@ -1,8 +1,8 @@
 """The agent's rank monitor, which detects and ends hung ranks on this node.
 
-The *agent* is the node's `everstep run` process. Each rank writes heartbeats into its *page*, a
-block of shared memory (page.py). The monitor reads a page only when one of the rank's deadlines may
-have passed. It reports each event about a rank to the agent as a *finding* (events.py).
+Each rank writes heartbeats into its *page*, a block of shared memory (page.py). The monitor reads a
+page only when one of the rank's deadlines may have passed. It reports what it finds (events.py) to
+the agent, the node's `everstep run` process.
 
 One thread serves all ranks. It sleeps until the earliest deadline, or until a script writes into
 the pipe (agent_pipe.py). page_reader.py reads a rank's page, core/hangs/hang.py judges it, and
@@ -27,21 +27,20 @@ import msgspec
 
 from everstep.core.hangs.hang import Finding, HangJudge, HangPolicy, Hung
 from everstep.monitor import page
-from everstep.monitor.ending import Ending
+from everstep.monitor.ending import RankTerminator
 from everstep.monitor.events import REASON_CHARS_MAX, ControlRequested, WorkloadAction
 from everstep.monitor.page import Words
 from everstep.monitor.page_reader import PageReader
 from everstep.monitor.watched_rank import Watched, WatchedRank
 
 VARIABLE = "EVERSTEP_MONITOR"
-# The timeout for joining the monitor's thread.
-JOIN_S = 5.0
+JOIN_TIMEOUT_S = 5.0
 PIPE_BYTES = 1 << 20
 
 log = logging.getLogger("everstep.monitor")
 
 # Pairs of (callback, finding). The callbacks are called once the lock is released.
-_ToTell = list[tuple[Callable[[Finding], None], Finding]]
+_Deliveries = list[tuple[Callable[[Finding], None], Finding]]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -61,17 +60,17 @@ class Monitor:
         self._settings = settings
         self._lock = threading.Lock()
         self._judge = HangJudge(settings.hang)
-        self._ending = Ending(settings.termination_signal, settings.kill_after_s)
+        self._terminator = RankTerminator(settings.termination_signal, settings.kill_after_s)
         # Each rank's page, as (descriptor, mapping). It is made before the rank's process starts.
         self._pages: dict[int, tuple[int, Words]] = {}
         self._ranks: dict[int, WatchedRank] = {}
-        # The hangs that were passed to `end_rank`, until the monitor's thread handles them.
-        self._found_by_others: list[Hung] = []
+        # The hangs that were passed to `end_rank` wait here for the monitor's thread.
+        self._external_hangs: list[Hung] = []
         # Scripts write into this pipe. The agent's other threads write to wake the monitor thread.
         self._pipe_read = -1
         self._pipe_write = -1
         # Input from the pipe that must wait: an incomplete line, and lines from still unknown pids.
-        self._unhandled = b""
+        self._pending_input = b""
         self._is_closed = False
         self._thread = threading.Thread(target=self._run, name="rank monitor", daemon=True)
 
@@ -89,7 +88,7 @@ class Monitor:
         """Stop watching. The ranks' processes live on."""
         self._is_closed = True
         self._wake()
-        self._thread.join(JOIN_S)
+        self._thread.join(JOIN_TIMEOUT_S)
         for rank in list(self._pages):
             self.remove_rank(rank)
         for fd in (self._pipe_read, self._pipe_write):
@@ -117,23 +116,25 @@ class Monitor:
         self,
         rank: int,
         process: Watched,
-        tell: Callable[[Finding], None],
+        on_finding: Callable[[Finding], None],
         stderr: int | None = None,
         name: str = "",
     ) -> None:
         """Begin to watch a process that was started with the `environment` of this rank.
 
-        `tell` is called with each finding about the rank, on the monitor's thread and without a
+        `on_finding` is called with each finding about the rank, on the monitor's thread and without a
         lock. It must not block for long. If the rank hangs, its stacks are written to a duplicate
         of the descriptor `stderr`, so the caller may close `stderr` after this call.
         """
         with self._lock:
             if rank not in self._pages:
                 return
-            log_fd = _own_writer(stderr) if stderr is not None else None
+            log_fd = _duplicate_writer(stderr) if stderr is not None else None
             fd, words = self._pages[rank]
             name = name or f"rank {rank}"
-            self._ranks[rank] = WatchedRank(process, fd, PageReader(words), log_fd, name, tell)
+            self._ranks[rank] = WatchedRank(
+                process, fd, PageReader(words), log_fd, name, on_finding
+            )
             self._judge.watch(rank, process.started_at, time.monotonic())
         self._wake()
 
@@ -145,7 +146,7 @@ class Monitor:
     def end_rank(self, hung: Hung) -> None:
         """End a rank whose hang was detected elsewhere, as if this monitor had detected it."""
         with self._lock:
-            self._found_by_others.append(hung)
+            self._external_hangs.append(hung)
         self._wake()
 
     def restarts_itself(self, rank: int) -> bool:
@@ -160,17 +161,17 @@ class Monitor:
         """
         with self._lock:
             # The pipe may still hold a request that the rank sent just before it ended.
-            to_tell = self._read_pipe()
+            deliveries = self._read_pipe()
             watched = self._ranks.pop(rank, None)
             self._judge.forget(rank)
-            self._ending.forget(rank)
+            self._terminator.forget(rank)
             if rank in self._pages:
                 fd, _ = self._pages.pop(rank)
                 os.close(fd)
         if watched is not None and watched.log_fd is not None:
             os.close(watched.log_fd)
-        for tell, finding in to_tell:
-            tell(finding)
+        for on_finding, finding in deliveries:
+            on_finding(finding)
 
     def _wake(self) -> None:
         with contextlib.suppress(OSError):
@@ -184,9 +185,9 @@ class Monitor:
             poll.register(self._pipe_read, select.POLLIN)
             while not self._is_closed:
                 poll.poll(self._timeout_ms())
-                for tell, finding in self._do_what_is_due():
-                    tell(finding)
-                self._ending.write_reports()
+                for on_finding, finding in self._do_what_is_due():
+                    on_finding(finding)
+                self._terminator.write_reports()
         except Exception:  # thread boundary
             log.critical("the rank monitor has failed, nothing is watched any more")
             raise
@@ -194,30 +195,30 @@ class Monitor:
     def _timeout_ms(self) -> int | None:
         """Return how long to sleep, rounded up, or None if there is no deadline."""
         with self._lock:
-            deadlines = [self._judge.next_deadline(), self._ending.next_deadline()]
+            deadlines = [self._judge.next_deadline(), self._terminator.next_deadline()]
         earliest = min((at for at in deadlines if at is not None), default=None)
         if earliest is None:
             return None
         return max(0, int((earliest - time.monotonic()) * 1000) + 1)
 
-    def _do_what_is_due(self) -> _ToTell:
+    def _do_what_is_due(self) -> _Deliveries:
         with self._lock:
             now = time.monotonic()
-            to_tell = self._read_pipe()
+            deliveries = self._read_pipe()
             # A rank that aborted its restartable function on request is watched like a new process.
-            for rank in self._ending.tick(now):
+            for rank in self._terminator.tick(now):
                 self._judge.watch(rank, now, now)
             views = {rank: self._ranks[rank].view() for rank in self._judge.due(now)}
             findings = self._judge.receive(views, now)
-            findings += [hung for hung in self._found_by_others if hung.rank in self._ranks]
-            self._found_by_others.clear()
+            findings += [hung for hung in self._external_hangs if hung.rank in self._ranks]
+            self._external_hangs.clear()
             for finding in findings:
-                news = self._end(finding, now) if isinstance(finding, Hung) else finding
-                to_tell.append((self._ranks[news.rank].tell, news))
-            return to_tell
+                event = self._end_hung_rank(finding, now) if isinstance(finding, Hung) else finding
+                deliveries.append((self._ranks[event.rank].on_finding, event))
+            return deliveries
 
-    def _end(self, hung: Hung, now: float) -> Finding:
-        ended = self._ending.end(hung, self._ranks)
+    def _end_hung_rank(self, hung: Hung, now: float) -> Finding:
+        ended = self._terminator.end(hung, self._ranks)
         # If the ended rank is itself the cause of the hang, the ranks that waited for it are not at
         # fault, so their timeouts start again.
         if ended.culprit == ended.rank:
@@ -226,30 +227,30 @@ class Monitor:
 
     # ---- what scripts write into the pipe; the lock is held
 
-    def _read_pipe(self) -> _ToTell:
+    def _read_pipe(self) -> _Deliveries:
         """Act on the lines in the pipe. Scripts write them, so malformed ones are ignored."""
         with contextlib.suppress(BlockingIOError):
             while chunk := os.read(self._pipe_read, PIPE_BYTES):
-                self._unhandled += chunk
-        *lines, unfinished = self._unhandled.split(b"\n")
-        to_tell: _ToTell = []
-        of_unknown_pids = []
+                self._pending_input += chunk
+        *lines, unfinished = self._pending_input.split(b"\n")
+        deliveries: _Deliveries = []
+        unknown_pid_lines = []
         for line in filter(None, lines):
             try:
-                said = msgspec.json.decode(line, type=dict[str, Any])
+                message = msgspec.json.decode(line, type=dict[str, Any])
             except msgspec.MsgspecError:
                 continue
-            rank = self._rank_of(said.get("pid"))
+            rank = self._rank_of(message.get("pid"))
             if rank is None:
-                of_unknown_pids.append(line)
+                unknown_pid_lines.append(line)
             else:
-                to_tell += self._on_line(rank, said)
+                deliveries += self._on_message(rank, message)
         # A process may write before `add_rank` is called for it. So lines from unknown pids are
         # kept as long as some page has no rank yet.
         is_rank_awaited = len(self._ranks) < len(self._pages)
-        kept = of_unknown_pids if is_rank_awaited else []
-        self._unhandled = b"\n".join([*kept, unfinished])
-        return to_tell
+        kept = unknown_pid_lines if is_rank_awaited else []
+        self._pending_input = b"\n".join([*kept, unfinished])
+        return deliveries
 
     def _rank_of(self, pid: object) -> int | None:
         for rank, watched in self._ranks.items():
@@ -257,21 +258,22 @@ class Monitor:
                 return rank
         return None
 
-    def _on_line(self, rank: int, said: dict[str, Any]) -> _ToTell:
+    def _on_message(self, rank: int, message: dict[str, Any]) -> _Deliveries:
         watched = self._ranks[rank]
-        match said:
+        match message:
             case {"timeouts": dict(timeouts)}:
-                limits = {key: limit for key, limit in timeouts.items() if _is_limit(limit)}
-                # With "adds", the limits are merged into the earlier ones, and else replace them.
-                watched.timeouts = watched.timeouts | limits if said.get("adds") else limits
+                limits = {key: limit for key, limit in timeouts.items() if _is_valid_limit(limit)}
+                if message.get("adds"):
+                    limits = watched.timeouts | limits
+                watched.timeouts = limits
                 self._judge.set_timeouts(rank, watched.timeouts, time.monotonic())
             case {"action": str(name), "reason": str(reason)} if name in WorkloadAction.__members__:
                 request = ControlRequested(rank, reason[:REASON_CHARS_MAX], WorkloadAction[name])
-                return [(watched.tell, request)]
+                return [(watched.on_finding, request)]
         return []
 
 
-def _own_writer(fd: int) -> int | None:
+def _duplicate_writer(fd: int) -> int | None:
     """Return a new descriptor that writes to the same place as `fd`, or None if that fails."""
     with contextlib.suppress(OSError):
         if stat.S_ISFIFO(os.fstat(fd).st_mode):
@@ -282,6 +284,6 @@ def _own_writer(fd: int) -> int | None:
     return None
 
 
-def _is_limit(value: Any) -> bool:
+def _is_valid_limit(value: Any) -> bool:
     """Return whether this is a positive number of seconds, or None for no limit."""
     return value is None or (type(value) in (int, float) and math.isfinite(value) and value > 0)

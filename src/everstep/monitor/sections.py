@@ -1,7 +1,7 @@
 """Implements `with es.section(name):`, which tells the agent when a block begins and ends.
 
 Entering and leaving each write one 64-bit word into the *page*: memory shared with the agent
-(page.py). In the page, each section has a *row* of words for each thread that uses it.
+(page.py). In the page, each section has a row of words for each thread that uses it.
 
 `__enter__` and `__exit__` run in every step, so they are kept short, and take no lock. beats.py
 creates the SectionHandles, and explains why signal handlers cannot disturb them.
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from everstep.errors import ConfigError
 from everstep.monitor import page
-from everstep.monitor.track import NO_CEILING, Track
+from everstep.monitor.track import NO_THRESHOLD, Track
 
 if TYPE_CHECKING:
     from everstep.monitor.beats import Beats
@@ -26,9 +26,9 @@ class SectionHandle:
 
     __slots__ = (
         "_beats",
-        "_ceiling",
-        "_due",
+        "_refresh_at",
         "_row_start",
+        "_threshold_ns",
         "_times_closed",
         "is_open",
         "name",
@@ -49,10 +49,9 @@ class SectionHandle:
         # duration. The agent derives its hang timeouts from these two numbers.
         self.track = Track(beats.publisher(row_start + page.R_COUNT, row_start + page.R_FLAGS))
         self._times_closed = 0
-        # For speed, `Track.note` is called only for a section that lasts longer than `_ceiling`, or
-        # that ends after the time `_due`.
-        self._ceiling = NO_CEILING
-        self._due = 0
+        # For speed, a duration is noted only if it exceeds the threshold, or a refresh is due.
+        self._threshold_ns = NO_THRESHOLD
+        self._refresh_at = 0
 
     def __enter__(self) -> None:
         if self.is_open:
@@ -62,9 +61,11 @@ class SectionHandle:
             )
         now = clock()
         thread = self.thread
-        if not thread.depth and (now - thread.closed_at > thread.ceiling or now > thread.due):
-            thread.note_time_outside(now)
-        thread.depth += 1
+        if thread.open_count == 0:
+            outside_ns = now - thread.last_closed_at
+            if outside_ns > thread.threshold_ns or now > thread.refresh_at:
+                thread.note_time_outside(now)
+        thread.open_count += 1
         self.opened_at = now
         self.is_open = True
         self._beats.words[self._row_start] = now << 1 | 1
@@ -78,12 +79,14 @@ class SectionHandle:
         self.is_open = False
         self._times_closed += 1
         thread = self.thread
-        thread.depth -= 1
-        thread.closed_at = now
-        lasted = now - self.opened_at
-        if lasted > self._ceiling or now > self._due:
+        thread.open_count -= 1
+        thread.last_closed_at = now
+        duration_ns = now - self.opened_at
+        if duration_ns > self._threshold_ns or now > self._refresh_at:
             # A signal handler may raise during this call, so the section is closed before it.
-            self._ceiling, self._due = self.track.note(self._times_closed, lasted, now)
+            self._threshold_ns, self._refresh_at = self.track.note(
+                self._times_closed, duration_ns, now
+            )
 
 
 class UnwatchedSection(SectionHandle):
@@ -102,8 +105,8 @@ class UnwatchedSection(SectionHandle):
     def __init__(
         self, beats: "Beats", name: str, shared_row_start: int, thread: "ThreadState"
     ) -> None:
-        # The base class needs a row to write to, so it gets a spare one that the agent ignores.
-        super().__init__(beats, name, page.UNCOUNTED_ROW_START, thread)
+        # The base class needs a row to write to, so it gets the dummy, which the agent ignores.
+        super().__init__(beats, name, page.DUMMY_ROW_START, thread)
         self._shared_row_start = shared_row_start
 
     def __enter__(self) -> None:
@@ -117,7 +120,7 @@ class UnwatchedSection(SectionHandle):
         self.thread.sections.pop(self.name, None)
         self.thread.unwatched.discard(self)
         if not self.thread.unwatched:
-            self._beats.words[self._shared_row_start] = self.thread.closed_at << 1
+            self._beats.words[self._shared_row_start] = self.thread.last_closed_at << 1
 
 
 class ThreadState:
@@ -131,13 +134,12 @@ class ThreadState:
         # The open sections that have no row of their own, and the start of the row that they share.
         self.unwatched: set[SectionHandle] = set()
         self.unwatched_row_start: int | None = None
-        # The number of open sections, and the time at which a section was last closed.
-        self.depth = 0
-        self.closed_at = 0
-        # For speed, `Track.note` is called only for a gap between sections that is longer than
-        # `ceiling`, or that ends after the time `due`.
-        self.ceiling = NO_CEILING
-        self.due = 0
+        self.open_count = 0
+        self.last_closed_at = 0
+        # For speed, a gap between sections is noted only if it exceeds the threshold, or a refresh
+        # is due.
+        self.threshold_ns = NO_THRESHOLD
+        self.refresh_at = 0
         self._outside = outside
         # This starts at -1, since the time before the first section does not count as a gap.
         self._times_noted = -1
@@ -145,6 +147,8 @@ class ThreadState:
     def note_time_outside(self, now: int) -> None:
         """Record the gap from the end of the thread's last section until `now`."""
         self._times_noted += 1
-        if self.closed_at:
-            lasted = now - self.closed_at
-            self.ceiling, self.due = self._outside.note(self._times_noted, lasted, now)
+        if self.last_closed_at:
+            duration_ns = now - self.last_closed_at
+            self.threshold_ns, self.refresh_at = self._outside.note(
+                self._times_noted, duration_ns, now
+            )

@@ -1,9 +1,8 @@
 """Counts the optimizer steps of any script, and shows its stacks when the agent asks for them.
 
-The *agent* is the node's `everstep run` process, and step_probe.py is its side. The count goes into
-the *page*, the memory that is shared with the agent (page.py). Steps do not count as heartbeats, so
-they activate none of the rank monitor's timeouts. Each W_* constant is the index of a 64-bit word
-in the page.
+The count goes into the *page*, an array of 64-bit words (page.py) that is shared with the agent,
+the node's `everstep run`. step_probe.py is the agent's side. Steps do not count as heartbeats, so
+they activate none of the rank monitor's timeouts.
 
 A thread dumps the stacks while it holds the GIL. A signal handler would dump them without the GIL,
 which may crash a process whose threads are running. Nothing here may ever crash a script.
@@ -22,9 +21,9 @@ from everstep.monitor import page
 from everstep.monitor.page import W_STEP_AT, W_STEPS, Words
 from everstep.settings.worker_environment import monitor_paths
 
-_OPTIMIZERS = "torch.optim.optimizer"
-_NEVER_COMPILED = "_disable_dynamo"
-_REGISTER = "register_optimizer_step_post_hook"
+_OPTIMIZER_MODULE = "torch.optim.optimizer"
+_DISABLE_DYNAMO = "_disable_dynamo"
+_REGISTER_HOOK = "register_optimizer_step_post_hook"
 # A script that makes a new optimizer for each step must not fill the memory.
 OPTIMIZERS_MAX = 10_000
 
@@ -44,10 +43,10 @@ def count_steps() -> None:
         # The agent then shows no steps. If the script sends heartbeats, beats.py logs a warning.
         return
     counter_pid = words[page.W_STEP_PID]
-    is_taken = counter_pid != 0 and os.path.exists(f"/proc/{counter_pid}")
-    # W_STEP_PIPE holds the agent's descriptor of the pipe through which it asks for stacks. It is 0
-    # if the agent does not want steps to be counted.
-    if not words[page.W_STEP_PIPE] or is_taken:
+    is_counted_already = counter_pid != 0 and os.path.exists(f"/proc/{counter_pid}")
+    # The agent asks for the count by publishing the pipe through which it will request stacks.
+    is_requested = words[page.W_STEP_PIPE] != 0
+    if not is_requested or is_counted_already:
         return
     words[page.W_STEP_PID] = os.getpid()
     counter = _Counter(words, page_path)
@@ -55,7 +54,7 @@ def count_steps() -> None:
     # Registered first, this runs after the script's own exit handlers, which may do long uploads.
     atexit.register(counter.end)
     if not counter.register():
-        sys.meta_path.insert(0, _AwaitOptimizers(counter))
+        sys.meta_path.insert(0, _RegisterOnImport(counter))
 
 
 class _Counter:
@@ -72,21 +71,21 @@ class _Counter:
 
     def register(self) -> bool:
         """Register the hook with torch. Return False if its optimizers are not imported yet."""
-        register = getattr(sys.modules.get(_OPTIMIZERS), _REGISTER, None)
+        register = getattr(sys.modules.get(_OPTIMIZER_MODULE), _REGISTER_HOOK, None)
         if register is None:
             return False
         # torch.compile must not trace the hook. `torch.compiler.disable` would import the whole
         # compiler in the middle of `import torch`, so use the lazy variant that optimizers use.
         # That variant is private to torch. It is not wrapped in collectives/torch_private.py like
         # the other private names, because that module imports torch.
-        never_compiled = getattr(sys.modules["torch"], _NEVER_COMPILED, lambda hook: hook)
-        register(never_compiled(lambda *arguments: self.after_step(*arguments)))
+        disable_dynamo = getattr(sys.modules["torch"], _DISABLE_DYNAMO, lambda hook: hook)
+        register(disable_dynamo(lambda *arguments: self.after_step(*arguments)))
         return True
 
     def after_step(self, optimizer: object, _args: object, _kwargs: object) -> None:
         stepped = self._stepped
-        # A new step also begins at the very first call, when the set is empty, and when it is full.
-        if id(optimizer) in stepped or not 0 < len(stepped) < OPTIMIZERS_MAX:
+        is_first_call = not stepped
+        if is_first_call or id(optimizer) in stepped or len(stepped) >= OPTIMIZERS_MAX:
             stepped.clear()
             self._steps += 1
         stepped.add(id(optimizer))
@@ -112,27 +111,27 @@ class _Counter:
         # Without the thread, the agent reports a stall without the stacks.
         with contextlib.suppress(OSError, RuntimeError):
             pipe_path = f"{agent_fds}/{self._words[page.W_STEP_PIPE]}"
-            requests = os.open(pipe_path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-            os.set_blocking(requests, True)
-            stacks = os.open(self._page_path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+            requests_fd = os.open(pipe_path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            os.set_blocking(requests_fd, True)
+            stacks_fd = os.open(self._page_path, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
             thread = threading.Thread(
-                target=self._show_stacks,
-                args=(requests, stacks),
+                target=self._serve_stack_requests,
+                args=(requests_fd, stacks_fd),
                 name="everstep-stacks",
                 daemon=True,
             )
             thread.start()
             self._words[page.W_STEP_THREAD] = thread.native_id or 0
 
-    def _show_stacks(self, requests: int, stacks: int) -> None:
+    def _serve_stack_requests(self, requests_fd: int, stacks_fd: int) -> None:
         """Sleep until the agent writes into the pipe, then append the stacks to the page's file."""
         with contextlib.suppress(OSError):
-            while os.read(requests, 4096):
-                faulthandler.dump_traceback(stacks, all_threads=True)
-                self._words[page.W_STEP_SHOWN] += 1
+            while os.read(requests_fd, 4096):
+                faulthandler.dump_traceback(stacks_fd, all_threads=True)
+                self._words[page.W_STEP_DUMPS] += 1
 
 
-class _AwaitOptimizers:
+class _RegisterOnImport:
     """An import hook that registers the counter as soon as torch has defined its optimizers.
 
     It never finds a module itself. It works because `import torch` imports further submodules after

@@ -1,7 +1,7 @@
 """Lets the agent read a worker's count of optimizer steps, and request the worker's stacks.
 
-step_hook.py is the worker's side. The two share the *page*, a block of shared memory (page.py).
-It begins with *words*, integers whose indexes are the constants `page.W_*`. The stack dumps follow.
+step_hook.py is the worker's side. The two share the *page*, a file in memory (page.py). It begins
+with 64-bit words, whose indexes are the constants `page.W_*`. The stack dumps follow.
 """
 
 import contextlib
@@ -15,13 +15,12 @@ from everstep.monitor.page import STACKS_OFFSET, Words
 from everstep.monitor.processes import TEXT_BYTES_MAX, StackSource, dump_all, process
 
 # The timeout for the worker's thread to get the GIL and dump the stacks. After that, a signal
-# handler dumps them without the GIL, within SIGNAL_S.
-ANSWER_S = 1.0
-SIGNAL_S = 0.2
-# The polling interval while the agent waits for the stacks.
-LOOK_S = 0.005
+# handler dumps them without the GIL.
+THREAD_DUMP_TIMEOUT_S = 1.0
+SIGNAL_DUMP_TIMEOUT_S = 0.2
+POLL_INTERVAL_S = 0.005
 # In /proc, these are the states of a process that a signal or a debugger has stopped.
-_STOPPED = ("T", "t")
+_STOPPED_STATES = ("T", "t")
 
 
 class StepProbe:
@@ -31,8 +30,7 @@ class StepProbe:
         self._words = words
         self._page_fd = page_fd
         self._pipe = (-1, -1)
-        # The worker's count of stack dumps at the time of the last request.
-        self._shown_before = 0
+        self._dumps_at_last_request = 0
 
     def open(self) -> None:
         """Tell the worker to count its steps. Raises OSError if no descriptors are left."""
@@ -45,7 +43,8 @@ class StepProbe:
                 os.close(fd)
             raise
         # The worker opens this end of the pipe through /proc, and reads requests for stacks there.
-        self._words[page.W_STEP_PIPE] = self._pipe[0]
+        read_end, _ = self._pipe
+        self._words[page.W_STEP_PIPE] = read_end
 
     def close(self) -> None:
         for fd in (*self._pipe, self._page_fd):
@@ -54,19 +53,20 @@ class StepProbe:
     def stepped(self) -> Stepped:
         return Stepped(self._words[page.W_STEPS], self._words[page.W_STEP_AT] / 1e9)
 
-    def ask(self) -> None:
+    def request_stacks(self) -> None:
         """Request a stack dump. Earlier dumps are discarded, or a long hang would pile them up."""
-        self._shown_before = self._words[page.W_STEP_SHOWN]
+        self._dumps_at_last_request = self._words[page.W_STEP_DUMPS]
+        _, write_end = self._pipe
         with contextlib.suppress(OSError):
             os.ftruncate(self._page_fd, STACKS_OFFSET)
-            os.write(self._pipe[1], b"?")
+            os.write(write_end, b"?")
 
     @property
     def has_answered(self) -> bool:
-        return self._words[page.W_STEP_SHOWN] != self._shown_before
+        return self._words[page.W_STEP_DUMPS] != self._dumps_at_last_request
 
     def sight(self) -> Sight:
-        """Return the worker's stacks and I/O counter. Call `ask` first, and wait for an answer."""
+        """Return the worker's stacks and I/O counter. First `request_stacks`, and wait a while."""
         if self.has_answered:
             stacks = os.pread(self._page_fd, TEXT_BYTES_MAX, STACKS_OFFSET).decode(errors="replace")
         else:
@@ -77,21 +77,23 @@ class StepProbe:
         """Take the stacks of a worker in which a C call holds the GIL, so that no Python runs."""
         thread = self._words[page.W_STEP_THREAD]
         # Somebody may have stopped the process on purpose, and the signal would continue it.
-        if not thread or process(thread).state in _STOPPED:
+        if not thread or process(thread).state in _STOPPED_STATES:
             return ""
         # Send the signal to the worker's "everstep-stacks" thread, so that it does not interrupt
         # the C call on another thread.
-        (stacks,) = dump_all([StackSource(thread, self._page_fd)], time.monotonic() + SIGNAL_S)
+        (stacks,) = dump_all(
+            [StackSource(thread, self._page_fd)], time.monotonic() + SIGNAL_DUMP_TIMEOUT_S
+        )
         return stacks
 
 
 def sights_of(probes: Mapping[str, StepProbe]) -> dict[str, Sight]:
     """Get the stacks and I/O counters of all these workers at once. This may take a second."""
     for probe in probes.values():
-        probe.ask()
-    deadline = time.monotonic() + ANSWER_S
+        probe.request_stacks()
+    deadline = time.monotonic() + THREAD_DUMP_TIMEOUT_S
     while time.monotonic() < deadline and not all(it.has_answered for it in probes.values()):
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
     return {name: probe.sight() for name, probe in probes.items()}
 
 

@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 log = logging.getLogger("everstep")
 
-# The file holds the first three fields of a Progress. If it is one byte longer, `has_departed` is
-# true.
+# The file holds the first three fields of a Progress. One more byte is there if `has_departed`.
 STEPS = struct.Struct("<QQ?")
 _DONE_OFFSET = STEPS.size - 1
+_DEPARTED_OFFSET = STEPS.size
 
 
 class Progress(NamedTuple):
@@ -64,7 +64,7 @@ class StepsFile:
     def count(self, step: int) -> None:
         """Record that this process has committed one more step. `step` is the job's step number."""
         self._steps += 1
-        self._write(STEPS.pack(self._steps, step, False), 0)
+        self._write(STEPS.pack(self._steps, step, False), offset=0)
 
     def finish(self) -> None:
         """Note that the training is done: the script has left its Manager without an error."""
@@ -72,7 +72,7 @@ class StepsFile:
 
     def depart(self) -> None:
         """Note that the script ends because its group was drained or sent away."""
-        self._write(b"\1", STEPS.size)
+        self._write(b"\1", _DEPARTED_OFFSET)
 
     def _write(self, data: bytes, offset: int) -> None:
         if self._fd >= 0:

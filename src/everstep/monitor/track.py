@@ -3,8 +3,8 @@
 The agent (`everstep run`) derives its hang timeouts from these two numbers (core/hangs/limits.py).
 Times are nanoseconds of the monotonic clock.
 
-The longest interval *fades*: it decays over time, so that one slow step is eventually forgotten.
-The first few intervals of a process are its *warm-up*, and are not learned from.
+The longest interval fades over time, so that one slow step is eventually forgotten. The first few
+intervals of a process are its warm-up, and are not learned from.
 """
 
 from collections.abc import Callable
@@ -13,20 +13,20 @@ from everstep.core.hangs.limits import ENOUGH, WARM_UP, Observed, faded
 
 # `note` is due again this long after its last call, so that the longest interval can fade.
 WINDOW_NS = 60_000_000_000
-# Every interval is longer than this ceiling, so `note` is called for the very next one.
-NO_CEILING = -1
+# Every interval is longer than this threshold, so `note` is called for the very next one.
+NO_THRESHOLD = -1
 
 # A callback that writes three values into the memory shared with the agent: the count, the longest
-# interval, and whether this process has finished its warm-up. Until then, the count and the longest
-# interval can only come from an earlier process (see `Track.seed`).
+# interval, and whether this process has finished its warm-up. During the warm-up, the first two can
+# only come from an earlier process (see `Track.seed`).
 Publish = Callable[[int, int, bool], None]
 
 
 class Track:
     """One kind of interval, such as the time between heartbeats.
 
-    Calling `note` for every interval would be too slow. So `note` returns a *ceiling* and a due
-    time. Call it again only for an interval that exceeds the ceiling, or ends after the due time.
+    Calling `note` for every interval would be too slow. So `note` returns a threshold and a refresh
+    time. Call it again only for an interval that exceeds the threshold, or ends after that time.
     """
 
     def __init__(self, publish: Publish) -> None:
@@ -44,15 +44,16 @@ class Track:
         self._warm_up_ns = 0
 
     def note(self, number: int, duration_ns: int, now: int) -> tuple[int, int]:
-        """Record the `number`th interval, counted from 1. Return the new ceiling and due time."""
+        """Record the `number`th interval, from 1 on. Return the new threshold and refresh time."""
         if number <= WARM_UP:
             self._warm_up_ns = max(self._warm_up_ns, duration_ns)
-            return NO_CEILING, 0
+            return NO_THRESHOLD, 0
         # One Track measures the time outside of `with es.section()` blocks for all threads. Each
         # thread numbers its own intervals, and the thread that has seen the most sets the count.
         self._count = max(self._count, self._seeded_count + number - WARM_UP)
         self._peak_at = self._peak_at or now
-        self._longest_ns = int(faded(self._peak_ns / 1e9, (now - self._peak_at) / 1e9) * 1e9)
+        peak_age_s = (now - self._peak_at) / 1e9
+        self._longest_ns = int(faded(self._peak_ns / 1e9, peak_age_s) * 1e9)
         if duration_ns >= self._longest_ns:
             self._peak_ns = duration_ns
             self._peak_at = now
@@ -60,8 +61,8 @@ class Track:
         self._publish(self._count, self._longest_ns, True)
         # The agent learns a timeout once the count reaches ENOUGH. Until then it needs the exact
         # count, so every interval must be noted.
-        ceiling = self._longest_ns if self._count >= ENOUGH else NO_CEILING
-        return ceiling, now + WINDOW_NS
+        threshold_ns = self._longest_ns if self._count >= ENOUGH else NO_THRESHOLD
+        return threshold_ns, now + WINDOW_NS
 
     def seed(self, observed: Observed) -> None:
         """Load the intervals that an earlier process measured, as if this one had measured them."""

@@ -37,12 +37,12 @@ class WatchedRank:
     # The rank's name in reports, such as "rank 1 of group 0".
     name: str
     # The callback that reports an event about the rank, such as a hang, to the agent.
-    tell: Callable[[Finding], None]
+    on_finding: Callable[[Finding], None]
     # The timeouts that the script has sent (agent_pipe.py). They may come in several messages.
     timeouts: dict[str, float | None] = dataclasses.field(default_factory=dict)
 
     @property
-    def source(self) -> StackSource:
+    def stack_source(self) -> StackSource:
         return StackSource(self.process.pid, self.page_fd)
 
     def view(self) -> View:
