@@ -92,7 +92,7 @@ class GlooWork:
     The thread of such an operation sleeps until the operation's timeout, and nothing can wake it.
     """
 
-    __slots__ = ("_failure", "_group", "_work")
+    __slots__ = ("_group", "_make_error", "_work")
 
     def __init__(self, group: "GlooGroup", work: torch_private.TorchWork) -> None:
         self._group = group
@@ -243,7 +243,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self._cut_lock = threading.Lock()
         self._first_cut_at: float | None = None
         self._has_woken_build = False
-        # These duplicates keep the severed connections open until the timer `_linger_timer` closes them.
+        # These duplicates keep the severed connections open until `_linger_timer` closes them.
         self._duplicates: list[socket.socket] = []
         self._linger_timer: threading.Timer | None = None
 

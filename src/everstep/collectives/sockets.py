@@ -243,7 +243,7 @@ def _to_address(name: tuple[str, int] | tuple[str, int, int, int]) -> Address:
     return host.removeprefix("::ffff:"), port
 
 
-# This serializes `open_and_identify`, so that two of our threads never see each other's new sockets.
+# This serializes `open_and_identify`, so that our threads never see each other's new sockets.
 _opening_lock = threading.Lock()
 
 

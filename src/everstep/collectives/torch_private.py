@@ -119,8 +119,8 @@ def connect_gloo(
     """Connect to every other rank now, and return the group.
 
     This blocks without the GIL, and raises RuntimeError if it fails. `threads` is the number of
-    threads for the group's operations. `all_gather` takes the value that Gloo
-    publishes for this rank, and returns every rank's. An exception from `all_gather` propagates.
+    threads for the group's operations. `all_gather` takes the value that Gloo publishes for this
+    rank, and returns every rank's. An exception from `all_gather` propagates.
     """
     gloo = torch.distributed.ProcessGroupGloo
     options = gloo._Options()  # type: ignore[attr-defined]  # the stub calls it Options
@@ -459,8 +459,8 @@ def abort_nccl_groups() -> None:
 def override_env_rendezvous(get_store: Callable[[], tuple[Store, int, int]]) -> Iterator[None]:
     """Let a plain `init_process_group()` within the block use what `get_store` returns.
 
-    `get_store` returns the store, the rank and the world size. Besides, every other TCPStore that is
-    made in the block waits for its server in Python, where an exception can end the wait. torch
+    `get_store` returns the store, the rank and the world size. Besides, every other TCPStore that
+    is made in the block waits for its server in Python, where an exception can end the wait. torch
     itself would sleep in C++.
     """
     name = "env"

@@ -63,8 +63,8 @@ _Message = TypeVar("_Message")
 
 # This is the rank of a process that takes no part in an attempt.
 SPARE = -1
-# Attempt n numbers its process groups from n * GROUPS_PER_ATTEMPT_MAX on. The numbers must not repeat, since an
-# old store may still hold the addresses that were published under them.
+# Attempt n numbers its process groups from n * GROUPS_PER_ATTEMPT_MAX on. The numbers must not
+# repeat, since an old store may still hold the addresses that were published under them.
 GROUPS_PER_ATTEMPT_MAX = 1_000_000
 # The server's timeout for ending the function is this much longer than the rank's own timeout. The
 # rank's timeout should expire first, because the rank can report more about the cause.
@@ -196,7 +196,7 @@ class _Run:
         self._store: object = None
         self._store_address: Address = ("", 0)
         self._hosts_store = False
-        # This counts only the attempt's calls that have used the store. It is the same on all ranks.
+        # Only this attempt's calls count, if they used the store. It is the same on all ranks.
         self._init_process_group_calls = 0
 
         # What this rank's function raised in the last attempt, and when that attempt ended.

@@ -122,8 +122,8 @@ class Monitor:
     ) -> None:
         """Begin to watch a process that was started with the `environment` of this rank.
 
-        `on_finding` is called with each finding about the rank, on the monitor's thread and without a
-        lock. It must not block for long. If the rank hangs, its stacks are written to a duplicate
+        `on_finding` is called with each finding about the rank, on the monitor's thread and without
+        a lock. It must not block for long. If the rank hangs, its stacks are written to a duplicate
         of the descriptor `stderr`, so the caller may close `stderr` after this call.
         """
         with self._lock:
