@@ -33,7 +33,7 @@ class ForgetsTheGapsOfEarlierStarts(LighthouseMachine):
 
 
 class _EvictsForTheDead(Strangers):
-    def _is_carried_on(self, branch: Branch) -> bool:
+    def _is_held_by_member(self, branch: Branch) -> bool:
         served = self._state.served
         return served is not None and served.continues(branch)
 
@@ -45,8 +45,8 @@ class EvictsForTheDead(SabotagedLighthouse):
 
 
 class _BelievesTheEnd(Strangers):
-    def _is_over(self, hello: Hello, branch: Branch) -> bool:
-        return self._state.ended or self._state.gives_up or super()._is_over(hello, branch)
+    def _is_obsolete(self, hello: Hello, branch: Branch) -> bool:
+        return self._state.ended or self._state.gives_up or super()._is_obsolete(hello, branch)
 
 
 class BelievesTheEnd(SabotagedLighthouse):
@@ -56,7 +56,9 @@ class BelievesTheEnd(SabotagedLighthouse):
 
 
 class _NeverDoubts(Strangers):
-    def _doubt_the_record(self, hello: Hello, branch: Branch | None, now: float) -> list[Effect]:
+    def _drop_record_if_outdated(
+        self, hello: Hello, branch: Branch | None, now: float
+    ) -> list[Effect]:
         return []
 
 
@@ -67,7 +69,7 @@ class NeverDoubts(SabotagedLighthouse):
 
 
 class _OverwritesRivals(Strangers):
-    def _is_carried_on(self, branch: Branch) -> bool:
+    def _is_held_by_member(self, branch: Branch) -> bool:
         return self._state.has_holder()
 
 
@@ -78,7 +80,7 @@ class OverwritesRivals(SabotagedLighthouse):
 
 
 class _BeginsBesideTheMissed(Founding):
-    def _may_be_held(self) -> bool:
+    def _may_anybody_hold_state(self) -> bool:
         return any(stranger.is_here(self._now) for stranger in self._state.strangers.values())
 
     def try_found(self, now: float) -> list[Effect]:

@@ -265,9 +265,9 @@ class RendezvousServer:
             link_grace_s=self._settings.link_grace_s,
         )
         # `returned_at` is when this lighthouse restored the job from its saved record. Nodes that
-        # are alive reconnect within seconds of that, so the rendezvous waits for them. A group whose
-        # first node connects later has no others to wait for, unless that node names an earlier
-        # rendezvous round.
+        # are alive reconnect within seconds of that, so the rendezvous waits for them. A group
+        # whose first node connects later has no others to wait for, unless that node names an
+        # earlier rendezvous round.
         returned_at = self._jobs.returned_at.get(job_id)
         if returned_at is not None and time.monotonic() < returned_at + config.return_timeout_s:
             config = msgspec.structs.replace(config, has_run_before=True)

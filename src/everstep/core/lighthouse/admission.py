@@ -1,11 +1,8 @@
 """Decides whether a process that connects to the lighthouse may join, rejoin, or must start over.
 
-Hello is a process's first message on a *link*, its connection to the lighthouse. A process without
-state becomes a *joiner*, which waits to enter the quorum. A member that reconnects keeps its place,
-unless it was evicted meanwhile. This is rule G6 of docs/protocol.md.
-
-A group's name is its `replica_id`, and its *incarnation* numbers one of its starts. A *round* is
-the handling of one failure (reconfiguration.py).
+Hello is a process's first message on a link. A process without state becomes a joiner, which waits
+to enter the quorum. A member that reconnects keeps its place, unless it was evicted meanwhile. This
+is rule G6 of docs/protocol.md.
 """
 
 from everstep.core.lighthouse import releases
@@ -35,7 +32,7 @@ from everstep.core.types import (
 )
 
 # The id of a job that the user has not named.
-NAMELESS = "default"
+DEFAULT_JOB_ID = "default"
 # The *epoch* is the part of a quorum id that grows with each start of the lighthouse. A vote
 # carries a quorum id as one signed number, with the epoch in its upper half.
 EPOCH_MAX = (1 << 31) - 2
@@ -56,25 +53,24 @@ class Admission:
         self._detector = state.detector
         self._changes = changes
         self._workers = workers
-        # A contender is a process that claims the replica_id of a connected process. This maps each
-        # contender's nonce (the id of its process) to a time. If the connected process is heard
-        # after that time, it is certainly alive, and the contender is refused.
-        self._judged_at: dict[str, float] = BoundedDict(CONTENDERS_MAX)
-        # For each replica_id, this is the incarnation that was last a joiner.
-        self._waits_as: dict[str, MemberId] = {}
+        # A contender is a process that claims the replica_id of a connected process. If the latter
+        # is heard after this time, it is certainly alive, and the contender is refused. The key is
+        # the contender's nonce, the id of its process.
+        self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
+        self._last_joiner_of: dict[str, MemberId] = {}
 
     def hello(self, link: int, hello: Hello, now: float) -> list[Effect]:
         """Refuse the process, or welcome it as a member or as a joiner."""
         ids = (hello.report.quorum_id, hello.report.newest, hello.round)
         if any(known is not None and known.epoch > EPOCH_MAX for known in ids):
             return [Close(link, f"beyond the bounds: no epoch is above {EPOCH_MAX}")]
-        refusal = self._why_refuse(hello, now) or self._why_another_job(hello, now)
+        refusal = self._refusal(hello, now) or self._refusal_of_other_job(hello, now)
         out: list[Effect] = []
         if refusal is None:
             refusal, out = self._strangers.judge(hello, now)
             if refusal is not None:
                 # The refusal tells the process what to do, so its agent need not kill it.
-                self._workers.came(hello.workers)
+                self._workers.pardon(hello.workers)
         if refusal is None:
             warning = self._warn_if_one_more(link, hello)
             return out + self._place(link, hello, now) + warning
@@ -91,13 +87,13 @@ class Admission:
         # If the failure detector no longer watches `other`, then `other` has timed out and has been
         # silent since.
         if not is_same and self._detector.is_watched(other.member):
-            return self._contend(link, hello, other, now)
+            return self._answer_contender(link, hello, other, now)
         stale = other.link
         why = "the member connected anew" if is_same else "silent; superseded by a newer process"
         self._roster.disconnect(stale)
         return [Close(stale, why), *self._admit(link, hello, now)]
 
-    def _why_refuse(self, hello: Hello, now: float) -> Refused | None:
+    def _refusal(self, hello: Hello, now: float) -> Refused | None:
         """Return the refusal of a process whose settings are wrong, or that comes too late."""
         report = hello.report
         state = self._state
@@ -107,10 +103,10 @@ class Admission:
                 RefusalCode.BAD_CONFIG,
                 f"replica_id must have 1 to {REPLICA_ID_CHARS_MAX} characters",
             )
-        wanted = max(hello.min_replicas, self._config.min_replicas)
-        if 0 < hello.expected_replicas < wanted:
+        min_replicas = max(hello.min_replicas, self._config.min_replicas)
+        if 0 < hello.expected_replicas < min_replicas:
             detail = (
-                f"min_replicas is {wanted} but the job has only {hello.expected_replicas} "
+                f"min_replicas is {min_replicas} but the job has only {hello.expected_replicas} "
                 "replica groups: lower --min-replicas or raise NUM_REPLICA_GROUPS"
             )
             return Refused(RefusalCode.BAD_CONFIG, detail)
@@ -121,30 +117,32 @@ class Admission:
             return JOB_FINISHED
         return None
 
-    def _why_another_job(self, hello: Hello, now: float) -> Refused | None:
+    def _refusal_of_other_job(self, hello: Hello, now: float) -> Refused | None:
         """Keep two nameless jobs apart, or the second would take over the first one's weights.
 
         Only a different script name shows that a process belongs to another job. The number of
         groups does not, since any job may get more groups than it announced.
         """
-        if self._config.job_id != NAMELESS or hello.report.has_state:
+        if self._config.job_id != DEFAULT_JOB_ID or hello.report.has_state:
             return None
         groups = self._roster.groups
         name = hello.report.member.replica_id
         # A peer that has been silent for two heartbeats may be dead, and keeps nobody out.
         since = now - 2 * self._config.heartbeat_interval_s
-        others = (
+        live_others = (
             peer for group, peer in groups.items() if group != name and peer.heard_at >= since
         )
-        here = (
-            peer for peer in others if not peer.leaving and peer.member not in self._state.leaving
+        staying = (
+            peer
+            for peer in live_others
+            if not peer.leaving and peer.member not in self._state.leaving
         )
-        first = next(here, None)
-        if first is None or not hello.script or first.hello.script in ("", hello.script):
+        member = next(staying, None)
+        if member is None or not hello.script or member.hello.script in ("", hello.script):
             return None
         detail = (
             f"the job here has no name, and {name} runs {hello.script}, "
-            f"{first.member.replica_id} {first.hello.script}. "
+            f"{member.member.replica_id} {member.hello.script}. "
             "If that is another job, give it a name: EVERSTEP_JOB_ID, or "
             "`everstep run --rdzv-id`. If it is to join this one, give all of them one name"
         )
@@ -158,7 +156,7 @@ class Admission:
         groups = self._roster.groups
         name = hello.report.member.replica_id
         is_one_more = name not in groups and 0 < hello.expected_replicas <= len(groups)
-        if self._config.job_id != NAMELESS or hello.report.has_state or not is_one_more:
+        if self._config.job_id != DEFAULT_JOB_ID or hello.report.has_state or not is_one_more:
             return []
         why = (
             f"the job here has no name, and has all the groups that were announced; {name} joins "
@@ -167,7 +165,7 @@ class Admission:
         )
         return [Send(Waiting(why, is_warning=True), (link,))]
 
-    def _contend(self, link: int, hello: Hello, other: Peer, now: float) -> list[Effect]:
+    def _answer_contender(self, link: int, hello: Hello, other: Peer, now: float) -> list[Effect]:
         """Answer a process whose replica_id is connected on another link.
 
         The other process may be alive, or it may be dead while a forked child keeps its socket
@@ -175,9 +173,9 @@ class Admission:
         sends a message or times out.
         """
         name = other.member.replica_id
-        if hello.nonce not in self._judged_at:
-            self._judged_at[hello.nonce] = now + 2 * self._config.heartbeat_interval_s
-        if other.heard_at >= self._judged_at[hello.nonce]:
+        if hello.nonce not in self._proof_of_life_after:
+            self._proof_of_life_after[hello.nonce] = now + 2 * self._config.heartbeat_interval_s
+        if other.heard_at >= self._proof_of_life_after[hello.nonce]:
             detail = (
                 f"replica_id {name} is in use by another live process of job "
                 f"{self._config.job_id!r}; give each group its own REPLICA_GROUP_ID, "
@@ -195,21 +193,21 @@ class Admission:
         if ended := self._workers.why_ended(hello.workers):
             return [Close(link, f"the process has ended: {ended}")]
         # Cancel any order to kill this group's workers, since they have said Hello.
-        self._workers.came(hello.workers)
+        self._workers.pardon(hello.workers)
         out: list[Effect] = []
         member = hello.report.member
-        # A new process has incarnation 0. A number that another lighthouse gave is replaced too.
-        is_fresh = member.incarnation == 0 or hello.lighthouse != self._state.lighthouse
-        if is_fresh:
+        # An incarnation that another lighthouse gave is replaced too.
+        is_new_process = member.incarnation == 0
+        if is_new_process or hello.lighthouse != self._state.lighthouse:
             member = MemberId(member.replica_id, self._state.new_incarnation(out))
         peer = Peer(member, hello, link, heard_at=now, holds_state=hello.report.has_state)
         peer.is_away = hello.report.is_away
         # After an eviction, a process says Hello again on the same link, under a new incarnation.
-        renamed = self._roster.on(link)
-        if renamed is not None:
-            self._roster.forget(renamed.member)
-            self._detector.forget(renamed.member)
-            peer.heartbeat = renamed.heartbeat
+        former_self = self._roster.on(link)
+        if former_self is not None:
+            self._roster.forget(former_self.member)
+            self._detector.forget(former_self.member)
+            peer.heartbeat = former_self.heartbeat
         self._roster.add(peer)
         self._detector.watch(member, now)
         self._state.may_return_until.pop(member, None)
@@ -239,7 +237,7 @@ class Admission:
         # A member's Hello may be the first to show which release of Everstep the job runs. So the
         # releases of all joiners are checked again.
         concerned = [member] if member in self._joiners else self._joiners
-        return out + releases.tell(self._state, concerned) + self._changes.propose(now)
+        return out + releases.warn_kept_out(self._state, concerned) + self._changes.propose(now)
 
     def _shorten_wait_for(self, gone: tuple[MemberId, ...], now: float) -> None:
         """Wait only briefly for members that the newcomer reports as failed.
@@ -260,8 +258,8 @@ class Admission:
         assert report.quorum_id is not None
         out: list[Effect] = []
         # This member may already train in a quorum that the journal lists only as a proposal. That
-        # quorum then becomes the current one, and `learned` is True.
-        learned = self._changes.learn(report.quorum_id, out)
+        # quorum then becomes the current one.
+        has_quorum_changed = self._changes.learn(report.quorum_id, out)
         assert state.current is not None
         if not state.is_current(member):
             return self._evict_on_hello(peer)
@@ -271,7 +269,7 @@ class Admission:
             why = f"{member} knows round {peer.hello.round}"
             out += self._changes.open_round(state.dead(), Cause.OUT_OF_STEP, why, now)
         elif state.round is not None:
-            if learned:
+            if has_quorum_changed:
                 out += self._changes.restate_round(now)
             else:
                 out += self._changes.notice_again(member)
@@ -279,7 +277,7 @@ class Admission:
             out += self._changes.open_round(
                 state.dead(), Cause.OUT_OF_STEP, f"{member} reconnected out of step", now
             )
-        elif learned:
+        elif has_quorum_changed:
             out += self._changes.switch_joiners()
         else:
             out += self._changes.resend_proposal(member)
@@ -310,10 +308,10 @@ class Admission:
             )
             peer.known[state.current.id] = None
             return [switch, *self._changes.resend_proposal(member)]
-        older = self._waits_as.get(member.replica_id)
+        older = self._last_joiner_of.get(member.replica_id)
         if older is not None:
             self._joiners.pop(older, None)
-        self._waits_as[member.replica_id] = member
+        self._last_joiner_of[member.replica_id] = member
         self._joiners[member] = None
         # No process of this group holds state any more.
         state.note_gone(member.replica_id)

@@ -1,14 +1,13 @@
 """Handles what agents report about members' processes, and what the lighthouse asks of agents.
 
 An agent starts the workers of its node. Its report that a worker has ended is certain, and opens a
-failure round (*round*, in this file) at once. A round ends with a Grant, the message that gives the
-survivors their new quorum. A *link* is a connection to the lighthouse, known by its number.
+failure round at once.
 
-When a member is silent on an open link, the lighthouse asks its agent whether the process lives.
-The agent's answer is called *vouching*. A running process is not dead, however long it is silent: a
-C call may hold the GIL. progress.py decides whether it is stuck. A stopped process is suspected at
-once. If the agent does not answer either, the member is judged as if it had no agent. When the
-others go on without a silent or stuck member, its agent kills it, which is called *fencing*.
+When a member is silent on an open link, the lighthouse asks its agent to *vouch* that the process
+lives. A running process is not dead, however long it is silent: a C call may hold the GIL.
+progress.py decides whether it is stuck. A stopped process is suspected at once. If the agent does
+not answer either, the member is judged as if it had no agent. When the others go on without a
+silent or stuck member, its agent *fences* it, which means that it kills it.
 
 A worker's name identifies one start of one process. A member's first message, Hello, names the
 workers of all its ranks. Reports about a worker that no Hello has named are ignored. Only the end
@@ -20,6 +19,7 @@ and how the others went on.
 
 import collections
 from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -57,17 +57,17 @@ KEPT_MAX = 10_000
 DETAIL_CHARS_MAX = 200
 # For this long after the job's end, a group that was missing then may be refused as a late restart
 # when it connects (see `is_too_late`).
-LATE_S = 600.0
+LATE_RESTART_S = 600.0
 # These are the states of a process, as /proc writes them.
-ALIVE = ("R", "S", "D")
+ALIVE_STATES = ("R", "S", "D")
 # T means stopped by a signal. The state t, stopped by a debugger, counts as no answer.
-STOPPED = ("T",)
-GONE = ("", "Z", "X", "x")
+STOPPED_STATES = ("T",)
+GONE_STATES = ("", "Z", "X", "x")
 TEXT_CHARS_MAX = 1000
 LAST_WORDS_CHARS_MAX = 4000
 NOBODY_LEFT = "no other group is left, so the job goes on from its newest checkpoint"
 # At most this many reports of failures wait for the decision of a round.
-UNTOLD_MAX = 100
+PENDING_FAILURES_MAX = 100
 # Members that are left out for these causes are not killed. They end by themselves, or come back.
 NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
 
@@ -93,21 +93,20 @@ class WorkerBook:
         self.workers_of: dict[int, tuple[str, ...]] = {}
         # The workers that have ended, each with the cause.
         self._ended: dict[str, str] = BoundedDict(KEPT_MAX)
-        # These workers must be killed. The value names the *history* that went on without the
-        # worker: one line of committed steps, from step 0 or from a checkpoint.
-        self._condemned: dict[str, str] = BoundedDict(KEPT_MAX)
+        # For each worker that must be killed, the history that went on without it.
+        self._to_kill: dict[str, str] = BoundedDict(KEPT_MAX)
         # The groups that finished the job, and the links of the agents that were connected then.
         self._finishers: frozenset[str] = frozenset()
-        self._finished_under: frozenset[int] = frozenset()
+        self._agents_at_finish: frozenset[int] = frozenset()
         # The links of agents that connected after the job's end, while an agent of
-        # `_finished_under` was still connected.
-        self._came_at_the_end: dict[int, None] = BoundedDict(KEPT_MAX)
+        # `_agents_at_finish` was still connected.
+        self._agents_after_finish: dict[int, None] = BoundedDict(KEPT_MAX)
         # The groups that a Grant has left out.
         self.left_out: dict[str, None] = BoundedDict(KEPT_MAX)
         # The job finished without these groups. The value is the nonce of the group's process that
         # was refused with JOB_FINISHED, or "" if no process has connected yet.
-        self._missing: dict[str, str] = {}
-        self._missing_until = 0.0
+        self._absent_at_finish: dict[str, str] = {}
+        self._late_restart_deadline = 0.0
         # Since a failover, no agent has confirmed all workers of these members (successor.py).
         self.without_agent: set[MemberId] = set()
 
@@ -115,7 +114,7 @@ class WorkerBook:
         """Note that the agent on this link runs exactly these workers."""
         if self._finishers and not self._is_finished_run_over:
             # An agent that connects before the finished run's agents have gone belongs to that run.
-            self._came_at_the_end[link] = None
+            self._agents_after_finish[link] = None
         self.agent_gone(link)
         self.workers_of[link] = workers
         self.agent_of.update(dict.fromkeys(workers, link))
@@ -130,15 +129,15 @@ class WorkerBook:
         """Note the job's end. `finishers` are the groups whose scripts finished the training."""
         self._finishers = frozenset(finishers)
         missing = self.left_out if self._finishers else {}
-        self._missing = {group: "" for group in missing if group not in self._finishers}
-        self._missing_until = now + LATE_S
+        self._absent_at_finish = {group: "" for group in missing if group not in self._finishers}
+        self._late_restart_deadline = now + LATE_RESTART_S
         self.left_out.clear()
-        self._finished_under = frozenset(self.workers_of) if self._finishers else frozenset()
-        self._came_at_the_end.clear()
+        self._agents_at_finish = frozenset(self.workers_of) if self._finishers else frozenset()
+        self._agents_after_finish.clear()
 
     @property
     def _is_finished_run_over(self) -> bool:
-        return self.workers_of.keys().isdisjoint(self._finished_under)
+        return self.workers_of.keys().isdisjoint(self._agents_at_finish)
 
     def is_too_late(self, group: str, nonce: str, workers: Sequence[str], now: float) -> bool:
         """Return whether this process is a late restart within a run that has already finished.
@@ -147,23 +146,23 @@ class WorkerBook:
         first process to connect is assumed to be such a restart. A group that had finished may
         start again: its script trains twice, or it failed when it saved the model.
         """
-        # A process without an agent has "" for a worker name. `nonce` identifies the process.
-        if not any(workers):
-            if self._missing.get(group) == "":
+        has_agent = any(workers)
+        if not has_agent:
+            if self._absent_at_finish.get(group) == "":
                 # The nonce is kept, since the process asks again if its link broke before the
                 # answer.
-                self._missing[group] = nonce
-            return self._missing.get(group) == nonce and now < self._missing_until
+                self._absent_at_finish[group] = nonce
+            return self._absent_at_finish.get(group) == nonce and now < self._late_restart_deadline
         agents = [self.agent_of.get(worker) for worker in workers]
-        is_of_that_run = any(agent in self._finished_under for agent in agents)
-        is_missing = group in self._missing and now < self._missing_until
+        is_of_that_run = any(agent in self._agents_at_finish for agent in agents)
+        is_missing = group in self._absent_at_finish and now < self._late_restart_deadline
         # A missing group may come back on another node, whose agent connected only after the end.
-        is_its_new_node = is_missing and any(agent in self._came_at_the_end for agent in agents)
+        is_its_new_node = is_missing and any(agent in self._agents_after_finish for agent in agents)
         return is_its_new_node or (is_of_that_run and group not in self._finishers)
 
     def ended(self, worker: str, detail: str) -> bool:
         """Note that the worker has ended. Returns False if that was known."""
-        self._condemned.pop(worker, None)
+        self._to_kill.pop(worker, None)
         self.agent_of.pop(worker, None)
         if worker in self._ended or not worker:
             return False
@@ -185,26 +184,33 @@ class WorkerBook:
         """
         living = [worker for worker in workers if worker not in self._ended]
         for worker in living:
-            self._condemned[worker] = history
+            self._to_kill[worker] = history
         return living
 
-    def came(self, workers: Iterable[str]) -> None:
+    def pardon(self, workers: Iterable[str]) -> None:
         """Cancel the order to kill these workers, because they have said Hello.
 
         An evicted member learns of its eviction from the answer, and starts over by itself.
         """
         for worker in workers:
-            self._condemned.pop(worker, None)
+            self._to_kill.pop(worker, None)
 
     def to_fence(self, workers: Iterable[str], history: str) -> list[str]:
         """Return those of `workers` that `condemn` has marked to be killed in this history."""
-        return [worker for worker in workers if self._condemned.get(worker) == history]
+        return [worker for worker in workers if self._to_kill.get(worker) == history]
+
+
+class _Aftermath(NamedTuple):
+    """What is noted of a failed group until its agent reports the failure."""
+
+    how_others_went_on: str = ""
+    agent_link: int | None = None
 
 
 class Agents:
     """Handles the reports of agents, and changes the shared JobState.
 
-    When a silent member is found to live, `judge` gets the heartbeat that it would probably send.
+    If a silent member lives, `judge_progress` gets the heartbeat that it would probably send.
     """
 
     def __init__(
@@ -212,7 +218,7 @@ class Agents:
         state: JobState,
         changes: Reconfigurer,
         book: WorkerBook,
-        judge: Callable[[Peer, Heartbeat, float], list[Effect]],
+        judge_progress: Callable[[Peer, Heartbeat, float], list[Effect]],
     ) -> None:
         self._state = state
         self._roster = state.roster
@@ -220,34 +226,40 @@ class Agents:
         self._detector = state.detector
         self._changes = changes
         self._book = book
-        self._judge = judge
+        self._judge_progress = judge_progress
         # These failures were reported, and have not been passed on to all agents yet.
-        self._untold: collections.deque[WorkersFailed] = collections.deque(maxlen=UNTOLD_MAX)
-        # The number of Incidents that have been sent to the agents.
-        self._told = 0
-        # For each failed group: the text on how the others went on, and the link of its agent.
-        self._went_on: dict[str, tuple[str, int | None]] = {}
+        self._pending_failures: collections.deque[WorkersFailed] = collections.deque(
+            maxlen=PENDING_FAILURES_MAX
+        )
+        self._incidents_sent = 0
+        self._aftermaths: dict[str, _Aftermath] = {}
 
     def link_closed(self, closed: int) -> None:
         """Forget the agent on the closed link. For a member's link this does nothing."""
         self._book.agent_gone(closed)
-        for group in [group for group, (_, link) in self._went_on.items() if link == closed]:
-            self._say_gone(group)
+        for group, aftermath in self._aftermaths.items():
+            if aftermath.agent_link == closed:
+                self._report_node_lost(group)
 
     def receive(self, link: int, message: FromAgent, now: float) -> list[Effect]:
         if isinstance(message, WorkersFailed):
-            self._untold.append(message)
+            self._pending_failures.append(message)
             # The group may have failed before it said Hello.
             self._state.ending.note_failure(message.group)
             return []
-        named = message.workers if isinstance(message, WorkersRunning) else (message.worker,)
-        if len(named) > WORKERS_MAX or max(map(len, named), default=0) > NAME_CHARS_MAX:
+        workers_named = (
+            message.workers if isinstance(message, WorkersRunning) else (message.worker,)
+        )
+        if (
+            len(workers_named) > WORKERS_MAX
+            or max(map(len, workers_named), default=0) > NAME_CHARS_MAX
+        ):
             bounds = f"{WORKERS_MAX} workers of one agent, names of {NAME_CHARS_MAX} characters"
             return [Close(link, f"beyond the bounds: {bounds}")]
         match message:
             case WorkersRunning(workers):
                 self._book.runs(link, workers)
-                return self._fence_late(workers)
+                return self._fence_on_reconnect(workers)
             case WorkerEnded():
                 return self._worker_ended(message, now)
             case Vouched(worker, process_state):
@@ -275,12 +287,12 @@ class Agents:
             # The member has said Goodbye, so its end is expected.
             return out
         if not report.is_clean or peer.link is None:
-            return out + self.end(peer, self._book.why_ended(peer.hello.workers), now)
+            return out + self.fail(peer, self._book.why_ended(peer.hello.workers), now)
         # In a group of several ranks, one rank's clean exit needs no action: rank 0 sends Goodbye.
         if len(peer.hello.workers) == 1:
             # The worker's Goodbye may still be on the way. The link normally closes after the last
             # message, but a forked child may keep it open, so the wait has a timeout.
-            self._detector.ends(
+            self._detector.expect_end(
                 peer.member, "it ended without a Goodbye", now + self._state.config.leave_grace_s
             )
         return out
@@ -297,7 +309,7 @@ class Agents:
                 return out + self._changes.try_grant(now)
         return []
 
-    def end(self, peer: Peer, why: str, now: float) -> list[Effect]:
+    def fail(self, peer: Peer, why: str, now: float) -> list[Effect]:
         """Treat the whole member as failed, because its script or one of its processes failed."""
         member = peer.member
         out: list[Effect] = []
@@ -311,13 +323,13 @@ class Agents:
             self._roster.forget(member)
         elif member in self._state.departed:
             # The member had said Goodbye, and then connected once more.
-            self._detector.ends(member, why, now + self._state.config.leave_grace_s)
+            self._detector.expect_end(member, why, now + self._state.config.leave_grace_s)
         else:
             out += self._changes.suspect(member, Cause.PROCESS_EXITED, why, now)
             out += self._changes.try_grant(now)
         return out
 
-    def has_ended(self, member: MemberId) -> Peer | None:
+    def peer_if_ended(self, member: MemberId) -> Peer | None:
         """Return the member's peer if one of its processes is known to have ended."""
         peer = self._roster.of(member)
         if peer is None or peer.leaving:
@@ -351,18 +363,18 @@ class Agents:
         if not self._detector.is_doubted(peer.member):
             # The member has been heard meanwhile, or the answer comes too late.
             return []
-        if process_state in ALIVE:
+        if process_state in ALIVE_STATES:
             del peer.unvouched[worker]
-            return self._all_live(peer, now) if not peer.unvouched else []
-        if process_state in STOPPED:
+            return self._judge_silent_member(peer, now) if not peer.unvouched else []
+        if process_state in STOPPED_STATES:
             self._detector.forget(peer.member)
             why = f"nothing is heard, and its process is stopped (state {process_state})"
             return self._changes.suspect(peer.member, Cause.SILENT, why, now)
-        if process_state in GONE:
+        if process_state in GONE_STATES:
             return self._worker_ended(WorkerEnded(worker, "its process is gone"), now)
         return []
 
-    def _all_live(self, peer: Peer, now: float) -> list[Effect]:
+    def _judge_silent_member(self, peer: Peer, now: float) -> list[Effect]:
         """Judge the progress of a silent but living member, by extrapolating its last heartbeat."""
         self._detector.heard(peer.member, now)
         beat = peer.heartbeat
@@ -375,7 +387,7 @@ class Agents:
             assumed = msgspec.structs.replace(
                 beat, activity=Activity.COMPUTING, activity_s=silent_s
             )
-        return self._judge(peer, assumed, now)
+        return self._judge_progress(peer, assumed, now)
 
     # ---- a member was left out
 
@@ -387,7 +399,7 @@ class Agents:
             peer = self._roster.of(member)
             if cause not in NOT_FENCED:
                 # Spare a worker that has since said Hello as another member.
-                theirs = [
+                workers = [
                     worker
                     for worker in self._state.workers_of(member)
                     if worker and self._roster.running_as(worker) is peer
@@ -396,14 +408,14 @@ class Agents:
                     # The member has sent no Hello, and may hold newer state than the journal shows.
                     # So it is killed only if it evidently hangs: its agent has connected while the
                     # member itself has not.
-                    theirs = [worker for worker in theirs if worker in self._book.agent_of]
+                    workers = [worker for worker in workers if worker in self._book.agent_of]
                 if cause is not Cause.SUPERSEDED:
                     self._note_how_others_went_on(member)
-                out += self._fence(self._book.condemn(theirs, self._state.history))
+                out += self._fence(self._book.condemn(workers, self._state.history))
         self._state.left_out.clear()
         return out
 
-    def _fence_late(self, workers: Iterable[str]) -> list[Effect]:
+    def _fence_on_reconnect(self, workers: Iterable[str]) -> list[Effect]:
         """Tell a reconnected agent to kill the workers that the job has gone on without.
 
         The workers are spared if the members that went on have died since, because the job then
@@ -436,27 +448,26 @@ class Agents:
         agent_of = self._book.agent_of
         link = next((agent_of[worker] for worker in workers if worker in agent_of), None)
         if workers:
-            self._went_on[group] = self._state.went_on, link
+            self._aftermaths[group] = _Aftermath(self._state.went_on, link)
         # A member that never said Hello to this lighthouse may have been restarted under new worker
         # names, so a missing agent does not prove that its node has died.
         is_known = self._roster.of(member) is not None or member in self._book.without_agent
         if workers and is_known and link is None and not self._book.why_ended(workers):
-            self._say_gone(group)
+            self._report_node_lost(group)
 
-    def _say_gone(self, group: str) -> None:
+    def _report_node_lost(self, group: str) -> None:
         what = f"group {group} died (its node cannot be reached)"
-        self._untold.append(
+        self._pending_failures.append(
             WorkersFailed(group=group, what=what, then="", cause="its node cannot be reached")
         )
 
-    def came(self, group: str) -> None:
+    def note_hello(self, group: str) -> None:
         """Note that a new process of this group said Hello.
 
         From now on, a disconnect of its old agent is not reported as the group's death.
         """
-        if group in self._went_on:
-            went_on, _ = self._went_on[group]
-            self._went_on[group] = (went_on, None)
+        if group in self._aftermaths:
+            self._aftermaths[group] = self._aftermaths[group]._replace(agent_link=None)
 
     def _is_awaited(self, failed: WorkersFailed) -> bool:
         """Return whether this lighthouse still waits for the failed group to reconnect.
@@ -469,33 +480,37 @@ class Agents:
             m.replica_id == failed.group and current.is_member(m) for m in away
         )
 
-    def tell_failures(self) -> list[Effect]:
+    def announce_failures(self) -> list[Effect]:
         """Tell every agent of each failure, once it is known whether the others go on or wait."""
         # An open round has a `reported_why` only if it cannot be decided, so that the others wait.
         round_ = self._state.round
-        if not self._untold or (round_ is not None and not round_.reported_why):
+        if not self._pending_failures or (round_ is not None and not round_.reported_why):
             return []
-        if round_ is None and any(map(self._is_awaited, self._untold)):
+        if round_ is None and any(map(self._is_awaited, self._pending_failures)):
             return []
         out: list[Effect] = []
         has_begun = any(map(_has_stepped, self._roster.peers()))
-        here = {peer.member.replica_id for peer in self._roster.peers() if peer.link is not None}
-        is_anybody_left = bool(here - {failed.group for failed in self._untold})
-        for failed in self._untold:
-            others, _ = self._went_on.pop(failed.group, ("", None))
-            if round_ is not None and here - {failed.group}:
+        connected = {
+            peer.member.replica_id for peer in self._roster.peers() if peer.link is not None
+        }
+        is_anybody_left = bool(connected - {failed.group for failed in self._pending_failures})
+        for failed in self._pending_failures:
+            others = self._aftermaths.pop(failed.group, _Aftermath()).how_others_went_on
+            if round_ is not None and connected - {failed.group}:
                 others = f"others wait: {round_.reported_why}"
             elif not is_anybody_left:
                 others = NOBODY_LEFT if has_begun else ""
             text = "; ".join(filter(None, (failed.what, others, failed.then)))
-            self._told += 1
+            self._incidents_sent += 1
             # `failed.ends_with` is an exit code for the whole job, set if the failure would recur
             # after a restart. It applies only if the job has not made a step yet.
             ends_with = 0 if has_begun else failed.ends_with
-            incident = Incident(text, ends_with, self._told, has_begun and is_anybody_left)
+            incident = Incident(
+                text, ends_with, self._incidents_sent, others_train=has_begun and is_anybody_left
+            )
             out.append(SendToNodes(incident, tuple(self._book.workers_of)))
             out.append(_event_of(failed))
-        self._untold.clear()
+        self._pending_failures.clear()
         return out
 
 

@@ -52,7 +52,7 @@ class BrokenPaths:
         # The complaints since the last Grant. Each is a reporter and the peer that it cannot reach.
         self._complaints: dict[tuple[MemberId, MemberId], None] = {}
         # For each broken path, this is the step at which it was last reported.
-        self._broken: dict[Pair, int] = {}
+        self._reported_at_step: dict[Pair, int] = {}
         # Each group's last pause, by replica_id.
         self._pauses: dict[str, Pause] = BoundedDict(KEPT_MAX)
 
@@ -66,13 +66,13 @@ class BrokenPaths:
         answered: Collection[MemberId],
         step: int,
         now: float,
-        comes_first: Callable[[MemberId], int],
+        dispensability: Callable[[MemberId], int],
     ) -> dict[MemberId, str]:
         """Return whom to leave out, and why. Call it once per failure round, when deciding it.
 
-        `answered` are the members that have answered the round. `comes_first` scores a member, and
-        of two members the one with the higher score is left out. Members without state must score
-        higher than members with state, so that the last one with the state stays.
+        `answered` are the members that have answered the round. Of two members, the one with
+        the higher `dispensability` is left out. Members without state must score higher than
+        members with state, so that the last one with the state stays.
         """
         complaints = [
             (reporter, peer)
@@ -82,34 +82,38 @@ class BrokenPaths:
         self._complaints.clear()
         # A path is still broken if at most one step was committed since its last complaint. That
         # step proves nothing, since it may be the one that the earlier round had interrupted.
-        still_broken = {pair: since for pair, since in self._broken.items() if step <= since + 1}
-        self._broken = still_broken | {_pair(*both): step for both in complaints}
+        still_broken = {
+            pair: since for pair, since in self._reported_at_step.items() if step <= since + 1
+        }
+        self._reported_at_step = still_broken | {_pair(*ends): step for ends in complaints}
         # A complaint counts if it is the second about its path, or if one end had a pause recently.
-        pairs = [
-            both
-            for both in complaints
-            if _pair(*both) in still_broken or any(self._is_on_probation(m, now) for m in both)
+        confirmed = [
+            ends
+            for ends in complaints
+            if _pair(*ends) in still_broken or any(self._is_on_probation(m, now) for m in ends)
         ]
-        out: dict[MemberId, str] = {}
-        while pairs:
+        left_out: dict[MemberId, str] = {}
+        while confirmed:
             # At equal scores, the member with the most broken paths is left out first. Otherwise
             # one member that is cut off from all others could have all of them left out. Further
             # ties go against a member that had a pause recently, then against the one started last.
-            breaks = collections.Counter(name for pair in self._broken for name in pair)
+            broken_paths_of = collections.Counter(
+                name for pair in self._reported_at_step for name in pair
+            )
             member = max(
-                (member for both in pairs for member in both),
+                (member for ends in confirmed for member in ends),
                 key=lambda m: (
-                    comes_first(m),
-                    breaks[m.replica_id],
+                    dispensability(m),
+                    broken_paths_of[m.replica_id],
                     self._is_on_probation(m, now),
                     m.incarnation,
                 ),
             )
-            first, second = next(both for both in pairs if member in both)
+            first, second = next(ends for ends in confirmed if member in ends)
             other = second if first == member else first
-            out[member] = self._leave_out(member, other, now)
-            pairs = [both for both in pairs if member not in both]
-        return out
+            left_out[member] = self._leave_out(member, other, now)
+            confirmed = [ends for ends in confirmed if member not in ends]
+        return left_out
 
     def pause_of(self, replica_id: str) -> Pause | None:
         """Return the pause that keeps this group out now, if there is one."""
@@ -143,7 +147,9 @@ class BrokenPaths:
         # The old entry is removed first, so that the new one is the last to be dropped.
         self._pauses.pop(name, None)
         self._pauses[name] = Pause(other.replica_id, now + pause_s, pause_s)
-        self._broken = {pair: step for pair, step in self._broken.items() if name not in pair}
+        self._reported_at_step = {
+            pair: step for pair, step in self._reported_at_step.items() if name not in pair
+        }
         return (
             f"{member} and {other} do not reach each other; {member} makes way, for {pause_s:g} s"
         )

@@ -72,19 +72,19 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
         )
         return Lost(is_unused=view.is_founding and never_had_it)
     if view.may_return and all(m in view.departed for m in survivors):
-        back = next(iter(view.may_return))
+        first = next(iter(view.may_return))
         return Pending(
-            f"only members that leave the job answer, and others may come back, {back} among them"
+            f"only members that leave the job answer, and others may come back, {first} among them"
         )
     for proposal in view.proposals:
-        if proposal.id > view.current.id and not _is_held_back(proposal, survivors, view):
+        if proposal.id > view.current.id and not _cannot_be_running(proposal, survivors, view):
             return Pending(
                 f"proposal {proposal.id} may be in force among members that do not answer"
             )
     return Won(survivors)
 
 
-def _is_held_back(proposal: Quorum, survivors: Sequence[MemberId], view: RoundView) -> bool:
+def _cannot_be_running(proposal: Quorum, survivors: Sequence[MemberId], view: RoundView) -> bool:
     """Return whether it is certain that `proposal` has not become a running quorum unnoticed.
 
     This matters when the only survivors are members that `proposal` leaves out. The proposal's own
@@ -128,11 +128,12 @@ def resolve(reports: Sequence[Report]) -> Resolution:
     attempt = max(report.attempt for report in reports if report.step == step)
     latest = [report for report in reports if (report.step, report.attempt) == (step, attempt)]
     behind = [report for report in reports if (report.step, report.attempt) != (step, attempt)]
+    reference = latest[0]
     for report in latest:
-        if report.lineage != latest[0].lineage:
-            raise LocalProtocolError(f"survivors on different lineages: {latest[0]} and {report}")
+        if report.lineage != reference.lineage:
+            raise LocalProtocolError(f"survivors on different lineages: {reference} and {report}")
     for report in behind:
-        _check_that_it_can_follow(report, latest[0])
+        _check_that_it_can_follow(report, reference)
     # A member that is behind has yet to vote on the latest attempt, so that attempt is still open.
     action = Action.GO_ON if behind else _action_of(latest)
     return Resolution(step=step, attempt=attempt, action=action)
@@ -143,7 +144,7 @@ def contradicting(reports: Sequence[Report]) -> list[Report]:
 
     Usually there are none. A member that sends such a report is faulty.
     """
-    if _fit(reports):
+    if _are_consistent(reports):
         return []
     # Of reports that say the same, keep the first: in a dict the entry that is written last wins.
     distinct = {(r.lineage, r.attempt, r.phase, r.tag): r for r in reversed(reports)}
@@ -151,13 +152,13 @@ def contradicting(reports: Sequence[Report]) -> list[Report]:
     # The candidate that fits the most reports is believed, together with those reports.
     believed: list[Report] = []
     for candidate in candidates:
-        fitting = [report for report in reports if _fit([candidate, report])]
+        fitting = [report for report in reports if _are_consistent([candidate, report])]
         if len(fitting) > len(believed):
             believed = fitting
     return [report for report in reports if report not in believed]
 
 
-def _fit(reports: Sequence[Report]) -> bool:
+def _are_consistent(reports: Sequence[Report]) -> bool:
     try:
         resolve(reports)
     except LocalProtocolError:

@@ -11,37 +11,38 @@ from everstep.core.lighthouse.lighthouse_state import JobState, Peer
 from everstep.core.messages import AskDonor, Donor
 
 
-def donor_for(state: JobState, asked: AskDonor) -> Donor:
+def donor_for(state: JobState, request: AskDonor) -> Donor:
     """Pick a member with as many ranks as the asking group, and the same releases of Everstep.
 
     An empty `Donor()` means that there is none.
     """
-    # Holders are the connected members that hold the quorum's state.
     holders = [
         peer
         for peer in state.holders()
-        if peer.member.replica_id != asked.replica_id and peer.member not in state.leaving
+        if peer.member.replica_id != request.replica_id and peer.member not in state.leaving
     ]
-    wanted = [state.config.min_replicas, asked.min_replicas]
-    wanted += [peer.hello.min_replicas for peer in holders]
-    if len(holders) < max(wanted):
+    min_replicas = max(
+        state.config.min_replicas,
+        request.min_replicas,
+        *(peer.hello.min_replicas for peer in holders),
+    )
+    if len(holders) < min_replicas:
         # The members are too few to commit a step, so they lose nothing by pausing for a transfer
         # after the group has joined.
         return Donor()
-    # `hello` is the message with which a member introduced itself. Its `lends_at` has the address
-    # at which each rank serves its state, and is empty if the member does not serve it.
+    # `lends_at` has one address for each rank, or none if the member does not serve its state.
     fitting = [
         peer
         for peer in holders
-        if len(peer.hello.lends_at) == asked.ranks and peer.hello.releases == asked.releases
+        if len(peer.hello.lends_at) == request.ranks and peer.hello.releases == request.releases
     ]
     if not fitting:
         return Donor()
 
-    def draw(peer: Peer) -> bytes:
-        return hashlib.blake2b(f"{asked.replica_id} {peer.member}".encode()).digest()
+    def pair_hash(peer: Peer) -> bytes:
+        return hashlib.blake2b(f"{request.replica_id} {peer.member}".encode()).digest()
 
     # The hash spreads groups that return together over different donors, and each group keeps its
     # donor when other members come or go.
-    donor = max(fitting, key=draw)
+    donor = max(fitting, key=pair_hash)
     return Donor(str(donor.member), donor.hello.lends_at)

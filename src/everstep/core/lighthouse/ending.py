@@ -21,7 +21,7 @@ from everstep.core.types import REPLICA_ID_CHARS_MAX, BoundedDict, Member, Membe
 
 KEPT_MAX = 100_000
 # A member that is left out for these causes has not failed.
-NO_FAILURES = (Cause.LEFT, Cause.WARMING_UP)
+HARMLESS_CAUSES = (Cause.LEFT, Cause.WARMING_UP)
 
 
 class Ending:
@@ -52,7 +52,7 @@ class Ending:
 
     def note_left_out(self, member: MemberId, cause: Cause | None) -> None:
         """Note that a Grant leaves out a member that has not said Goodbye."""
-        if cause is not None and cause not in NO_FAILURES:
+        if cause is not None and cause not in HARMLESS_CAUSES:
             self.note_failure(member.replica_id)
 
     def note_goodbye(self, member: MemberId, *, has_finished: bool) -> None:
@@ -76,13 +76,13 @@ class Ending:
         if not self.finished and not self._relieved:
             return ()
         # Go from the oldest member to the newest, and stop at the first that still has to train.
-        has_older = False
+        has_older_member = False
         for member in sorted(quorum.members, key=lambda member: member.id.incarnation):
-            if has_older and member.has_returned:
+            if has_older_member and member.has_returned:
                 self._relieved[member.id] = None
             elif not self._is_done(member.id):
                 break
-            has_older = True
+            has_older_member = True
         return tuple(member for member in quorum.member_ids if member in self._relieved)
 
     def _is_done(self, member: MemberId) -> bool:

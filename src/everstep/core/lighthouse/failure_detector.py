@@ -51,32 +51,32 @@ class FailureDetector(Generic[MemberT]):
         self._ask_before_s = ask_before_s
         # A silence of this length yields a Doubt, or a Suspicion if there are no Doubts.
         self._silence_s = heartbeat_timeout_s - ask_before_s
-        self._deadline: dict[MemberT, float] = {}
-        # These members' links are closed, each for the reason given here.
-        self._closed: dict[MemberT, str] = {}
+        self._deadlines: dict[MemberT, float] = {}
+        # Only members whose links are closed have an entry.
+        self._close_reasons: dict[MemberT, str] = {}
         self._doubted: dict[MemberT, None] = {}
         # An entry is a deadline, a running number that breaks ties, and a member. The deadline may
-        # be stale, and `_deadline` has the true one.
+        # be stale, and `_deadlines` has the true one.
         self._heap: list[tuple[float, int, MemberT]] = []
-        self._pushed = 0
+        self._push_count = 0
         # What `next_deadline` last returned. The caller should call `expire` at this time.
         self._wake_at: float | None = None
 
     def watch(self, member: MemberT, now: float) -> None:
         """Expect to hear from `member` from now on; its link is open."""
-        self._closed.pop(member, None)
+        self._close_reasons.pop(member, None)
         self._doubted.pop(member, None)
-        self._set(member, now + self._silence_s)
+        self._set_deadline(member, now + self._silence_s)
 
     def heard(self, member: MemberT, now: float) -> None:
         """Note that something arrived on the member's open link.
 
         A member that is no longer watched, because it had timed out, is watched again.
         """
-        if member not in self._deadline:
+        if member not in self._deadlines:
             self.watch(member, now)
-        elif member not in self._closed:
-            self._deadline[member] = now + self._silence_s
+        elif member not in self._close_reasons:
+            self._deadlines[member] = now + self._silence_s
             if self._doubted:
                 self._doubted.pop(member, None)
 
@@ -84,11 +84,11 @@ class FailureDetector(Generic[MemberT]):
         return member in self._doubted
 
     def link_closed(self, member: MemberT, detail: str, now: float) -> None:
-        if member in self._deadline:
-            self._closed[member] = detail
-            self._set(member, now + self._link_grace_s)
+        if member in self._deadlines:
+            self._close_reasons[member] = detail
+            self._set_deadline(member, now + self._link_grace_s)
 
-    def ends(self, member: MemberT, detail: str, at: float) -> None:
+    def expect_end(self, member: MemberT, detail: str, at: float) -> None:
         """Suspect the member soon after `at`, whatever arrives on its link.
 
         Call this for a member that has left, or whose process has ended.
@@ -102,35 +102,38 @@ class FailureDetector(Generic[MemberT]):
 
         If its link is closed, it gets no more time to connect again.
         """
-        if member in self._closed:
-            self._set(member, now)
+        if member in self._close_reasons:
+            self._set_deadline(member, now)
 
     def forget(self, member: MemberT) -> None:
-        self._deadline.pop(member, None)
-        self._closed.pop(member, None)
+        self._deadlines.pop(member, None)
+        self._close_reasons.pop(member, None)
         self._doubted.pop(member, None)
 
     def is_watched(self, member: MemberT) -> bool:
-        return member in self._deadline
+        return member in self._deadlines
 
     def expire(self, now: float) -> list[Doubt[MemberT] | Suspicion[MemberT]]:
         """Return the members whose deadline has passed, each once.
 
         A suspected member is not watched any longer.
         """
-        self._forgive_own_lateness(now)
+        self._extend_deadlines_if_paused(now)
         expired: list[Doubt[MemberT] | Suspicion[MemberT]] = []
-        while self._heap and self._heap[0][0] <= now:
-            _, _, member = heapq.heappop(self._heap)
-            deadline = self._deadline.get(member)
+        while self._heap:
+            earliest, _, member = self._heap[0]
+            if earliest > now:
+                break
+            heapq.heappop(self._heap)
+            deadline = self._deadlines.get(member)
             if deadline is None:
                 continue
-            is_open_and_trusted = member not in self._closed and member not in self._doubted
+            is_open_and_trusted = member not in self._close_reasons and member not in self._doubted
             if now >= deadline and is_open_and_trusted and self._ask_before_s:
                 expired.append(Doubt(member))
                 self._doubted[member] = None
                 # The caller gets the full `ask_before_s` to ask, even if this doubt comes late.
-                self._set(member, now + self._ask_before_s)
+                self._set_deadline(member, now + self._ask_before_s)
             elif now >= deadline:
                 expired.append(self._suspicion(member))
                 self.forget(member)
@@ -140,30 +143,34 @@ class FailureDetector(Generic[MemberT]):
         return expired
 
     def next_deadline(self) -> float | None:
-        while self._heap and self._deadline.get(self._heap[0][2]) is None:
+        self._wake_at = None
+        while self._heap:
+            earliest, _, member = self._heap[0]
+            if member in self._deadlines:
+                self._wake_at = earliest
+                break
             heapq.heappop(self._heap)
-        self._wake_at = self._heap[0][0] if self._heap else None
         return self._wake_at
 
     def _suspicion(self, member: MemberT) -> Suspicion[MemberT]:
-        if member in self._closed:
-            return Suspicion(member, Cause.LINK_CLOSED, self._closed[member])
+        if member in self._close_reasons:
+            return Suspicion(member, Cause.LINK_CLOSED, self._close_reasons[member])
         return Suspicion(member, Cause.SILENT, f"nothing heard for {self._timeout_s:g} s")
 
-    def _forgive_own_lateness(self, now: float) -> None:
+    def _extend_deadlines_if_paused(self, now: float) -> None:
         if self._wake_at is None or now - self._wake_at < LATENESS_MIN_S:
             return
         # The extra LATENESS_MIN_S leaves time to read the messages that arrived meanwhile. Without
         # it, the earliest deadline would be extended exactly to now.
         lateness = now - self._wake_at + LATENESS_MIN_S
         self._wake_at = None
-        for member in self._deadline:
-            self._set(member, self._deadline[member] + lateness)
+        for member in self._deadlines:
+            self._set_deadline(member, self._deadlines[member] + lateness)
 
-    def _set(self, member: MemberT, deadline: float) -> None:
-        self._deadline[member] = deadline
+    def _set_deadline(self, member: MemberT, deadline: float) -> None:
+        self._deadlines[member] = deadline
         self._push(member, deadline)
 
     def _push(self, member: MemberT, deadline: float) -> None:
-        self._pushed += 1
-        heapq.heappush(self._heap, (deadline, self._pushed, member))
+        self._push_count += 1
+        heapq.heappush(self._heap, (deadline, self._push_count, member))

@@ -1,12 +1,9 @@
 """Decides when groups without state form a job's first quorum, which begins a new history.
 
-A *history* is one line of committed steps, which begins at step 0 or at a checkpoint. To *found* a
-history is to form its first quorum from the *joiners*, the groups that wait to be let in. That
-never happens while some group may still hold the job's state in memory. This is rule G8 of
+A history is one line of committed steps, which begins at step 0 or at a checkpoint. To *found* a
+history is to form its first quorum from the joiners, the groups that wait to be let in. That never
+happens while some group may still hold the job's state in memory. This is rule G8 of
 docs/protocol.md.
-
-A *Hello* is the first message of a process to the lighthouse. The *roster* has a Peer for each
-process that has sent one. A *round* is a failure round, in which each member reports its state.
 """
 
 from collections.abc import Sequence
@@ -17,7 +14,7 @@ from everstep.core.messages import Cause, Effect, Log, Publish, Refused, Send, S
 from everstep.core.status.events import EventKind, JobEvent, of_quorum
 from everstep.core.types import MemberId, RefusalCode, genesis
 
-SAY_ALL_INTERVAL_S = 1.0
+BROADCAST_INTERVAL_S = 1.0
 JOB_FINISHED = Refused(
     RefusalCode.JOB_FINISHED,
     "the other groups have finished this job: there is nothing left to do here. "
@@ -42,19 +39,19 @@ class Founding:
         self._roster = state.roster
         self._joiners = state.joiners
         self._deadline: float | None = None
-        self._expected = 0
-        self._minimum = state.config.min_replicas
+        self._expected_replicas = 0
+        self._min_replicas = state.config.min_replicas
         # Why the joiners must wait, as last sent to them.
-        self._said = ""
-        self._say_all_at = 0.0
+        self._why_waiting = ""
+        self._next_broadcast_at = 0.0
 
     def next_deadline(self) -> float | None:
         return self._deadline if self._state.current is None else None
 
     @property
-    def waits(self) -> str:
+    def why_waiting(self) -> str:
         """What a new history waits for, or "" if none is about to start."""
-        return self._said if self._joiners and self._state.current is None else ""
+        return self._why_waiting if self._joiners and self._state.current is None else ""
 
     def try_found(self, now: float) -> list[Effect]:
         """Found a history if it is time, or tell the joiners what they wait for."""
@@ -65,44 +62,52 @@ class Founding:
         # `is_clueless` means that the lighthouse does not know which groups may hold state.
         if state.is_clueless and self._has_everybody_begun_anew():
             state.is_clueless = False
-        if self._joiners and self._may_be_held():
+        if self._joiners and self._may_anybody_hold_state():
             self._deadline = None
-            return self._say(self.why_nothing_begins(now), now)
+            return self._tell_why_waiting(self.why_nothing_begins(now), now)
         if not self._joiners:
             self._deadline = None
-            self._expected = 0
-            self._minimum = state.config.min_replicas
+            self._reset_group_counts()
             return []
         if self._deadline is None:
             self._deadline = now + state.config.join_timeout_s
         # Only the newest joiner's Hello is read, since the earlier ones were read when they came.
         newest = self._roster.of(next(reversed(self._joiners)))
         if newest is not None:
-            self._expected = max(self._expected, newest.hello.expected_replicas)
-            self._minimum = max(self._minimum, newest.hello.min_replicas)
-        here = len(self._joiners)
-        all_here = self._expected > 0 and here >= max(self._expected, self._minimum)
-        if all_here or (here >= self._minimum and now >= self._deadline):
-            return self._found_if_fit(now)
+            self._expected_replicas = max(self._expected_replicas, newest.hello.expected_replicas)
+            self._min_replicas = max(self._min_replicas, newest.hello.min_replicas)
+        are_enough = len(self._joiners) >= self._min_replicas
+        are_all_here = 0 < self._expected_replicas <= len(self._joiners)
+        if are_enough and (are_all_here or now >= self._deadline):
+            return self._found_unless_outdated(now)
         if now >= self._deadline:
             self._deadline = now + state.config.join_timeout_s
-        begins = f"after {state.config.join_timeout_s:g} s"
-        if not self._expected and here >= self._minimum:
+        return self._tell_why_waiting(self._describe_shortage(), now)
+
+    def _describe_shortage(self) -> str:
+        """Say how many groups are here, and when the training begins."""
+        here = len(self._joiners)
+        begins = f"after {self._state.config.join_timeout_s:g} s"
+        if not self._expected_replicas and here >= self._min_replicas:
             who = f"{here} replica groups are here" if here > 1 else "one replica group is here"
             why = "more may come, as --num-replica-groups is not given"
-            return self._say(f"{who}; {why}. Training begins {begins}", now)
-        wanted = max(self._expected, self._minimum)
+            return f"{who}; {why}. Training begins {begins}"
+        wanted = max(self._expected_replicas, self._min_replicas)
         then = "start the others, or lower min_replicas"
-        if here >= self._minimum:
+        if here >= self._min_replicas:
             then = f"training begins without the others {begins}"
-        return self._say(f"{here} of {wanted} replica groups are here; {then}", now)
+        return f"{here} of {wanted} replica groups are here; {then}"
+
+    def _reset_group_counts(self) -> None:
+        self._expected_replicas = 0
+        self._min_replicas = self._state.config.min_replicas
 
     def _has_everybody_begun_anew(self) -> bool:
         """Return whether all `expected_replicas` groups are here as joiners without state."""
         newest = self._roster.of(next(reversed(self._joiners))) if self._joiners else None
         return newest is not None and 0 < newest.hello.expected_replicas <= len(self._joiners)
 
-    def _may_be_held(self) -> bool:
+    def _may_anybody_hold_state(self) -> bool:
         """Return whether some group may hold training state that is not known to be outdated."""
         # `missed` names the groups that may hold state outside of the current quorum.
         return bool(self._state.missed) or self._state.is_clueless
@@ -110,7 +115,7 @@ class Founding:
     def why_nothing_begins(self, now: float) -> str:
         """Return who may hold state while there is no quorum, and what to do; "" if nobody may."""
         state = self._state
-        if state.current is not None or not self._may_be_held():
+        if state.current is not None or not self._may_anybody_hold_state():
             return ""
         if way_out.has_just_begun(state, now):
             return way_out.JUST_BEGUN
@@ -175,10 +180,8 @@ class Founding:
         stateless = [
             m for m in known if m in self._joiners or (m in reports and not reports[m].has_state)
         ]
-        gives_up = JobEvent(
-            kind=EventKind.HISTORY_LOST, evidence="the operator starts a new history"
-        )
-        out: list[Effect] = [Publish(gives_up)]
+        lost = JobEvent(kind=EventKind.HISTORY_LOST, evidence="the operator starts a new history")
+        out: list[Effect] = [Publish(lost)]
         given_up = [m for m in known if m not in stateless]
         state.gives_up = True
         out += self.forget_history(keep=stateless)
@@ -201,7 +204,7 @@ class Founding:
         state.ended = False
         return [state.persist()]
 
-    def _found_if_fit(self, now: float) -> list[Effect]:
+    def _found_unless_outdated(self, now: float) -> list[Effect]:
         """Found a history with the joiners that run the most common release of Everstep.
 
         If the job has trained on while a joiner was kept out for its release, that joiner's
@@ -211,7 +214,7 @@ class Founding:
         outdated = [peer.member for peer in peers if peer.may_be_outdated]
         founders = self._founders(peers)
         if founders and not outdated:
-            return self._found(founders) + releases.tell(self._state, self._joiners)
+            return self._found(founders) + releases.warn_kept_out(self._state, self._joiners)
         for member in outdated:
             del self._joiners[member]
         self._deadline = now + self._state.config.join_timeout_s
@@ -242,32 +245,31 @@ class Founding:
         for member in members:
             del self._joiners[member]
         self._deadline = None
-        self._said = ""
-        # The group counts are reset, because the job may later begin anew with fewer groups.
-        self._expected = 0
-        self._minimum = state.config.min_replicas
+        self._why_waiting = ""
+        # The job may later begin anew with fewer groups.
+        self._reset_group_counts()
         lineage = genesis(state.history, start_step)
         out: list[Effect] = [state.persist()]
         source = founder if init_sync else None
-        # Switch tells the members to enter the quorum. There is no earlier quorum (None) to send a
-        # difference from, so `change` is the whole member list.
-        for change, links in self._roster.split_by_known(first, None, first.member_ids):
-            out.append(Send(Switch(first.id, change, lineage, source), links))
+        # Switch tells the members to enter the quorum.
+        forms = self._roster.split_by_known(first, base=None, members=first.member_ids)
+        for member_list, links in forms:
+            out.append(Send(Switch(first.id, member_list, lineage, source), links))
         why = f"history {state.history}, initial state from {source or 'each member'}"
         return [*out, of_quorum(EventKind.JOB_FOUNDED, first, None, step=start_step, evidence=why)]
 
-    def _say(self, why: str, now: float) -> list[Effect]:
+    def _tell_why_waiting(self, why: str, now: float) -> list[Effect]:
         """Tell the newest joiner why it waits, and tell all joiners at most once a second.
 
         Telling all of them about each arrival would flood the links.
         """
-        if why == self._said:
+        if why == self._why_waiting:
             return []
-        self._said = why
-        if now < self._say_all_at:
+        self._why_waiting = why
+        if now < self._next_broadcast_at:
             newcomer = next(reversed(self._joiners))
             return list(self._roster.send(Waiting(why), [newcomer]))
-        self._say_all_at = now + SAY_ALL_INTERVAL_S
+        self._next_broadcast_at = now + BROADCAST_INTERVAL_S
         return [
             *self._roster.send(Waiting(why), self._joiners),
             Log("waiting for members", {"why": why}),

@@ -17,7 +17,7 @@ GRACE_S = 20.0
 # The fraction of `drain_grace_s` that leavers wait. They need the rest to reach a step boundary.
 PATIENT_SHARE = 0.8
 # The maximum number of leavers that are examined. All wait together, so a few are enough.
-ASKED_MAX = 8
+SAMPLED_LEAVERS_MAX = 8
 
 
 def grace_of(peer: Peer | None) -> float:
@@ -26,33 +26,34 @@ def grace_of(peer: Peer | None) -> float:
 
 def patience_s(state: JobState) -> float:
     """Return how long the leavers wait for a group that does not get ready."""
-    return PATIENT_SHARE * max(map(grace_of, _some_leavers(state)), default=GRACE_S)
+    return PATIENT_SHARE * max(map(grace_of, _sampled_leavers(state)), default=GRACE_S)
 
 
-def holds_leavers_up(state: JobState, newcomer: Peer, *, is_stopped: bool) -> Stuck | None:
+def judge_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool) -> Stuck | None:
     """Judge after a heartbeat whether leavers have waited too long for this member's first steps.
 
     A member that is fetching the state may be the only one to have it once the leavers are gone.
     So its recovery is cut short only if the whole job is being stopped.
     """
-    # `steps` counts only the steps that this process has committed. After STEPS_ENOUGH of them, the
-    # usual limit for a hang applies to it (progress.py).
-    beat = newcomer.heartbeat
-    if not state.leaving or beat.steps >= STEPS_ENOUGH or beat.activity is Activity.WAITING:
+    newcomer_beat = newcomer.heartbeat
+    # Once a process is warmed up, the usual limit for a hang applies to it (progress.py).
+    is_warmed_up = newcomer_beat.steps >= STEPS_ENOUGH
+    if not state.leaving or is_warmed_up or newcomer_beat.activity is Activity.WAITING:
         return None
-    if beat.activity is Activity.RECOVERING and not is_stopped:
+    if newcomer_beat.activity is Activity.RECOVERING and not is_stopped:
         return None
     limit_s = patience_s(state)
-    for leaver in _some_leavers(state):
-        theirs = leaver.heartbeat
+    for leaver in _sampled_leavers(state):
+        leaver_beat = leaver.heartbeat
         # A leaver counts only if it started before the newcomer, and so has made more steps.
-        is_older = theirs.steps > beat.steps + 1
-        if is_older and theirs.activity is Activity.WAITING and theirs.activity_s >= limit_s:
+        is_older = leaver_beat.steps > newcomer_beat.steps + 1
+        is_waiting = leaver_beat.activity is Activity.WAITING
+        if is_older and is_waiting and leaver_beat.activity_s >= limit_s:
             detail = f"groups that are to leave have waited {limit_s:.0f} s for its first steps"
             return Stuck(newcomer.member, detail, Cause.WARMING_UP)
     return None
 
 
-def _some_leavers(state: JobState) -> list[Peer]:
-    peers = map(state.roster.of, itertools.islice(state.leaving, ASKED_MAX))
+def _sampled_leavers(state: JobState) -> list[Peer]:
+    peers = map(state.roster.of, itertools.islice(state.leaving, SAMPLED_LEAVERS_MAX))
     return [peer for peer in peers if peer is not None]

@@ -7,10 +7,6 @@ lighthouse is returned as a Persist effect, ahead of the messages that depend on
 
 This file receives every event, and hands most of the work on: a Hello to admission.py, rounds and
 proposals to reconfiguration.py, the first quorum to founding.py, and agents' reports to agents.py.
-
-A *link* is a connection, known by its number. A *suspect* is a member that seems to have failed,
-and that no Grant has left out yet. To *drain* a group is to have it leave at a step boundary. A
-*history* is one line of committed steps, which begins at step 0 or at a checkpoint.
 """
 
 import msgspec
@@ -92,7 +88,7 @@ SUCCESSOR_GRACES = 3
 # A *reader* is a group that fetches a member's state before it joins. It repeats its AskDonor
 # within this time. If the last member is leaving, the answer makes the reader join at once, so that
 # member waits this long for the reader's Hello.
-READER_S = 3.0
+READER_TIMEOUT_S = 3.0
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
 
 
@@ -126,12 +122,12 @@ class LighthouseMachine:
         self._ends_at: float | None = None
         # A lighthouse that has just started gives no advice about missing groups, since they may
         # still connect. It says way_out.JUST_BEGUN instead, until this time.
-        self._advises_at: float | None = None
-        # The members that another member has blamed for a failed collective.
-        self._witnessed: dict[MemberId, None] = {}
+        self._advice_withheld_until: float | None = None
+        # Another member has blamed these for a failed collective.
+        self._blamed_by_peers: dict[MemberId, None] = {}
         # Until this time, a group that has not sent Hello yet is assumed to be reading the state of
         # a member (donors.py).
-        self._is_read_until = 0.0
+        self._reader_expected_until = 0.0
         self._workers = WorkerBook()
         self._strangers = Strangers(self._state, self._changes)
         self._admission = Admission(self._state, self._changes, self._workers, self._strangers)
@@ -144,7 +140,7 @@ class LighthouseMachine:
         The members that the journal names have `return_timeout_s` to connect.
         """
         self._state.begin(now)
-        self._advises_at = now + self._config.return_timeout_s
+        self._advice_withheld_until = now + self._config.return_timeout_s
         started = JobEvent(kind=EventKind.LIGHTHOUSE_STARTED, evidence=f"epoch {self._state.epoch}")
         return [self._state.persist(), Publish(started)]
 
@@ -155,13 +151,13 @@ class LighthouseMachine:
                 if isinstance(message, FromAgent):
                     out += self._agents.receive(link, message, now)
                 else:
-                    out += self._message(link, message, now)
+                    out += self._on_message(link, message, now)
                 if not out and isinstance(message, Heartbeat):
                     # Thousands of heartbeats come in a second, so they skip the tick. What depends
                     # only on the time can wait for its deadline.
                     return out
             case LinkClosed(link, detail):
-                out += self._link_closed(link, detail, now)
+                out += self._on_link_closed(link, detail, now)
             case StartNewHistory():
                 known = list(self._state.known_members)
                 self._strangers.give_all_up()
@@ -182,20 +178,20 @@ class LighthouseMachine:
                 # The member is silent, but no suspect yet. Ask its agents whether it is alive.
                 out += self._agents.ask_about(finding.member)
             else:
-                out += self._lost(finding, now)
+                out += self._on_timeout(finding, now)
         if self._state.round is not None and now >= self._state.round.deadline:
             out += self._changes.give_up_waiting(now)
-        if self._advises_at is not None and now >= self._advises_at:
-            self._advises_at = None
+        if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
+            self._advice_withheld_until = None
             if self._is_advice_withheld:
                 out += self._changes.try_grant(now)
-        put_off_until = self._changes.next_deadline()
-        is_proposal_due = put_off_until is not None and now >= put_off_until
+        propose_at = self._changes.next_deadline()
+        is_proposal_due = propose_at is not None and now >= propose_at
         # A group that other members could not reach must pause before it joins again.
         if self._state.paths.end_pauses(now) or is_proposal_due:
             out += self._changes.propose(now)
         out += self._end_if_all_left(now)
-        self._strangers.tidy()
+        self._strangers.stop_missing_outdated()
         out += self._founding.abandon_lost_history()
         out += self._founding.try_found(now)
         if self._state.round is None:
@@ -203,24 +199,24 @@ class LighthouseMachine:
             # Ask the members that seem to be stuck for a heartbeat at once.
             out += self._roster.send(Probe(), self._progress.ask(now))
         # To *fence* a member that a Grant has left out is to have its agent kill it.
-        return out + self._agents.fence_left_out() + self._agents.tell_failures()
+        return out + self._agents.fence_left_out() + self._agents.announce_failures()
 
-    def _lost(self, suspicion: Suspicion[MemberId], now: float) -> list[Effect]:
+    def _on_timeout(self, suspicion: Suspicion[MemberId], now: float) -> list[Effect]:
         """Handle a member whose deadline has passed, using the most certain cause that is known."""
         member = suspicion.member
-        # A *departed* member is one that has said Goodbye.
-        is_departed = member in self._state.departed
-        ended = self._agents.has_ended(member)
-        if ended is not None and not is_departed:
-            return self._agents.end(ended, self._workers.why_ended(ended.hello.workers), now)
-        cause = Cause.LEFT if is_departed else suspicion.cause
+        has_said_goodbye = member in self._state.departed
+        ended_peer = self._agents.peer_if_ended(member)
+        if ended_peer is not None and not has_said_goodbye:
+            why = self._workers.why_ended(ended_peer.hello.workers)
+            return self._agents.fail(ended_peer, why, now)
+        cause = Cause.LEFT if has_said_goodbye else suspicion.cause
         return self._changes.suspect(member, cause, suspicion.detail, now)
 
     @property
     def _is_advice_withheld(self) -> bool:
         round_ = self._state.round
-        said = round_.reported_why if round_ is not None else self._founding.waits
-        return said == way_out.JUST_BEGUN
+        why_waiting = round_.reported_why if round_ is not None else self._founding.why_waiting
+        return why_waiting == way_out.JUST_BEGUN
 
     def next_deadline(self) -> float | None:
         round_ = self._state.round
@@ -228,53 +224,33 @@ class LighthouseMachine:
             self._detector.next_deadline(),
             self._founding.next_deadline(),
             self._ends_at,
-            self._advises_at if self._is_advice_withheld else None,
+            self._advice_withheld_until if self._is_advice_withheld else None,
             self._changes.next_deadline(),
             self._state.paths.next_deadline(),
             round_.deadline if round_ is not None else self._progress.next_deadline(),
         ]
         return min((deadline for deadline in deadlines if deadline is not None), default=None)
 
-    def _message(self, link: int, message: ToLighthouse, now: float) -> list[Effect]:
+    def _on_message(self, link: int, message: ToLighthouse, now: float) -> list[Effect]:
         if isinstance(message, Hello):
-            self._agents.came(message.report.member.replica_id)
+            self._agents.note_hello(message.report.member.replica_id)
             return self._admission.hello(link, message, now)
         if isinstance(message, AskDonor):
             donor = donors.donor_for(self._state, message)
             if donor.addresses:
-                self._is_read_until = now + READER_S
+                self._reader_expected_until = now + READER_TIMEOUT_S
             return [Send(donor, (link,))]
         peer = self._roster.on(link)
         if peer is None:
             return [Close(link, f"{type(message).__name__} before Hello")]
         peer.heard_at = now
-        state = self._state
         # `peer.leaving` means that it has said Goodbye. `state.leaving` lists those being drained.
         if not peer.leaving:
             self._detector.heard(peer.member, now)
         out: list[Effect] = []
         match message:
             case Heartbeat():
-                # A joiner is not proposed while its script still computes, or while it is away
-                # (it has left the quorum after a failed try to join).
-                was_busy = peer.is_away or is_of_the_script(peer.heartbeat)
-                has_come_to_join = was_busy and not (message.is_away or is_of_the_script(message))
-                peer.heartbeat = message
-                peer.is_away = message.is_away
-                self._books.heard(peer.member.replica_id, peer.hello.nonce, message.spent, now)
-                if message.step > 0 and not message.is_partial:
-                    peer.holds_state = True
-                if has_come_to_join and peer.member in self._joiners:
-                    out += self._changes.propose(now)
-                # The step of a member that is recovering says nothing about the job's pace.
-                has_state = message.activity is not Activity.RECOVERING and not message.is_partial
-                if has_state and state.current is not None and state.is_current(peer.member):
-                    if self._pace.history != state.history:
-                        self._pace = Pace(state.history)
-                    self._pace.heard(message, now, groups=len(state.current.members))
-                    out += self._stragglers.heard(peer.member, message, state.current, now)
-                out += self._recoveries.heard(peer.member, message.recovery)
-                out += self._judge_progress(peer, message, now)
+                out += self._on_heartbeat(peer, message, now)
             case Ready():
                 if self._state.round is not None and message.round == self._state.round.id:
                     if message.report.member != peer.member:
@@ -283,15 +259,40 @@ class LighthouseMachine:
                     peer.is_away = message.report.is_away
                     out += self._changes.ready(message.report, now)
             case Adopted(quorum_id):
-                out += self._adopted(quorum_id, now)
+                out += self._on_adopted(quorum_id, now)
             case Failed():
-                out += self._failed(peer, message, now)
+                out += self._on_failed(peer, message, now)
             case Diverged():
-                out += self._diverged(peer, message, now)
+                out += self._on_diverged(peer, message, now)
             case Drain():
                 out += self._drain(peer.member, now, self._wait_for_reader_s(peer.member, now))
             case Goodbye():
-                out += self._goodbye(peer, message, now)
+                out += self._on_goodbye(peer, message, now)
+        return out
+
+    def _on_heartbeat(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
+        state = self._state
+        out: list[Effect] = []
+        # A joiner is not proposed while its script still computes, or while it is away
+        # (it has left the quorum after a failed try to join).
+        was_not_ready = peer.is_away or is_of_the_script(peer.heartbeat)
+        has_become_ready = was_not_ready and not (beat.is_away or is_of_the_script(beat))
+        peer.heartbeat = beat
+        peer.is_away = beat.is_away
+        self._books.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
+        if beat.step > 0 and not beat.is_partial:
+            peer.holds_state = True
+        if has_become_ready and peer.member in self._joiners:
+            out += self._changes.propose(now)
+        # The step of a member that is recovering says nothing about the job's pace.
+        has_state = beat.activity is not Activity.RECOVERING and not beat.is_partial
+        if has_state and state.current is not None and state.is_current(peer.member):
+            if self._pace.history != state.history:
+                self._pace = Pace(state.history)
+            self._pace.heard(beat, now, groups=len(state.current.members))
+            out += self._stragglers.heard(peer.member, beat, state.current, now)
+        out += self._recoveries.heard(peer.member, beat.recovery)
+        out += self._judge_progress(peer, beat, now)
         return out
 
     def _judge_progress(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
@@ -300,7 +301,7 @@ class LighthouseMachine:
         member = peer.member
         if not state.is_current(member) or member in state.suspects:
             self._progress.forget(member)
-            return self._take_back(member, beat)
+            return self._clear_if_progressing(member, beat)
         self._progress.beat(member, beat, now)
         if state.round is not None:
             return []
@@ -310,7 +311,7 @@ class LighthouseMachine:
                 member, now, lambda: self._can_go_on_without(peer)
             )
         if stuck is None:
-            stuck = leaving.holds_leavers_up(state, peer, is_stopped=self._changes.is_stopped)
+            stuck = leaving.judge_delay_of_leavers(state, peer, is_stopped=self._changes.is_stopped)
             if stuck is not None:
                 self._changes.await_no_joiner()
         if stuck is None:
@@ -326,10 +327,10 @@ class LighthouseMachine:
             for peer in map(self._roster.of, members)
             if peer is not None and peer is not newcomer and not peer.heartbeat.is_partial
         ]
-        wanted = max([self._config.min_replicas, *(peer.hello.min_replicas for peer in peers)])
-        return len(peers) >= wanted
+        minimums = [self._config.min_replicas, *(peer.hello.min_replicas for peer in peers)]
+        return len(peers) >= max(minimums)
 
-    def _take_back(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
+    def _clear_if_progressing(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
         """Clear the suspicion against a stuck member that makes progress again before the Grant.
 
         That member may be the only one with the state.
@@ -343,7 +344,7 @@ class LighthouseMachine:
         del state.stuck[member]
         return [*self._changes.clear(member, "it moves on"), *self._changes.notice_again(member)]
 
-    def _adopted(self, quorum_id: QuorumId, now: float) -> list[Effect]:
+    def _on_adopted(self, quorum_id: QuorumId, now: float) -> list[Effect]:
         """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
         state = self._state
         out: list[Effect] = []
@@ -359,7 +360,7 @@ class LighthouseMachine:
             return out + self._changes.open_round(dead, cause, "died while joining", now)
         return out + self._changes.switch_joiners() + self._changes.propose(now)
 
-    def _failed(self, peer: Peer, message: Failed, now: float) -> list[Effect]:
+    def _on_failed(self, peer: Peer, message: Failed, now: float) -> list[Effect]:
         """Note the evidence of a failed collective, and open a round unless one is open."""
         state = self._state
         if not state.is_current(peer.member):
@@ -367,7 +368,7 @@ class LighthouseMachine:
         if message.steps_aside and state.round is None:
             return self._changes.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)
         if message.peer is not None:
-            self._witnessed[message.peer] = None
+            self._blamed_by_peers[message.peer] = None
             # If the blamed member's link is closed too, it gets no more time to reconnect.
             self._detector.confirm(message.peer, now)
         cause = Cause.COLLECTIVE_FAILED
@@ -379,7 +380,7 @@ class LighthouseMachine:
         named = f" (peer {message.peer})" if message.peer else ""
         return self._changes.open_round((), cause, f"{peer.member}: {message.detail}{named}", now)
 
-    def _diverged(self, peer: Peer, message: Diverged, now: float) -> list[Effect]:
+    def _on_diverged(self, peer: Peer, message: Diverged, now: float) -> list[Effect]:
         """Publish that weights differ, and open a round if the sender is the member that deviates.
 
         In that case the sender has dropped its state. It joins again when the others have gone on.
@@ -388,12 +389,12 @@ class LighthouseMachine:
         member = peer.member
         if not state.is_current(member):
             return []
-        told = of_member(
+        event = of_member(
             EventKind.REPLICAS_DIFFER, member, quorum=state.current, evidence=message.detail
         )
         if not message.is_odd or state.round is not None:
-            return [told]
-        return [told, *self._changes.open_round((member,), Cause.DIVERGED, message.detail, now)]
+            return [event]
+        return [event, *self._changes.open_round((member,), Cause.DIVERGED, message.detail, now)]
 
     def _drain_group(self, request: DrainGroup, now: float) -> list[Effect]:
         """Ask a group to leave. If it is absent and may hold state, give it up as dead instead."""
@@ -420,13 +421,13 @@ class LighthouseMachine:
 
     def _wait_for_reader_s(self, member: MemberId, now: float) -> float:
         """Return how long the last leaver waits for a group that is fetching the state."""
-        is_read = now < self._is_read_until
-        return READER_S if is_read and member not in self._state.leaving else 0.0
+        is_reader_expected = now < self._reader_expected_until
+        return READER_TIMEOUT_S if is_reader_expected and member not in self._state.leaving else 0.0
 
-    def _drain(self, member: MemberId, now: float, successor_s: float = 0.0) -> list[Effect]:
+    def _drain(self, member: MemberId, now: float, successor_wait_s: float = 0.0) -> list[Effect]:
         """Have the member leave at a step boundary.
 
-        If it is the last one to leave, it waits `successor_s` for a group to take over.
+        If it is the last one to leave, it waits `successor_wait_s` for a group to take over.
         """
         state = self._state
         if not state.is_current(member):
@@ -434,7 +435,7 @@ class LighthouseMachine:
             return []
         if member in state.leaving:
             is_waiting = self._changes.stays_until is not None
-            if successor_s or not (is_waiting or self._changes.is_stopped):
+            if successor_wait_s or not (is_waiting or self._changes.is_stopped):
                 return []
             # The job is being stopped, or the node is being preempted: there is no time to wait.
             self._changes.stays_until = None
@@ -442,19 +443,20 @@ class LighthouseMachine:
         state.leaving[member] = None
         assert state.current is not None
         is_last = len(state.leaving) >= len(state.current.members)
-        self._changes.stays_until = now + successor_s if is_last and successor_s else None
-        asked = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
+        self._changes.stays_until = now + successor_wait_s if is_last and successor_wait_s else None
+        event = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
         # The operator asks only once, so the request must be in the journal. `propose` writes the
         # journal itself. If an open round delays the proposal, the journal is written here.
-        return [asked, *(self._changes.propose(now) or [state.persist()])]
+        return [event, *(self._changes.propose(now) or [state.persist()])]
 
-    def _goodbye(self, peer: Peer, message: Goodbye, now: float) -> list[Effect]:
+    def _on_goodbye(self, peer: Peer, message: Goodbye, now: float) -> list[Effect]:
         if message.is_failure:
-            return self._agents.end(peer, message.reason, now)
+            return self._agents.fail(peer, message.reason, now)
         state = self._state
         peer.leaving = True
-        is_asked = peer.member in state.leaving
-        has_finished = message.has_finished and state.is_current(peer.member) and not is_asked
+        is_being_drained = peer.member in state.leaving
+        is_member = state.is_current(peer.member)
+        has_finished = message.has_finished and is_member and not is_being_drained
         state.ending.note_goodbye(peer.member, has_finished=has_finished)
         was_joiner = peer.member in self._joiners
         self._joiners.pop(peer.member, None)
@@ -472,7 +474,7 @@ class LighthouseMachine:
         state.departed[peer.member] = message.had_state
         # At the end of the training the others are about to leave as well, so no round opens for
         # `leave_grace_s`. If they go on instead, their next collective fails and tells us at once.
-        self._detector.ends(
+        self._detector.expect_end(
             peer.member, f"left: {message.reason}", now + self._config.leave_grace_s
         )
         if state.round is not None:
@@ -533,12 +535,12 @@ class LighthouseMachine:
         members = state.current.member_ids if state.current is not None else ()
         finishers = {m.replica_id: None for m in members if self._has_finished(m)}
         # Groups that finished before the others are not in `members`: a Grant has removed them.
-        earlier = state.ending.finished
-        self._workers.job_ended([*finishers, *earlier] if finishers else (), now)
+        earlier_finishers = state.ending.finished
+        self._workers.job_ended([*finishers, *earlier_finishers] if finishers else (), now)
         # If a group that has finished is a joiner again, its script trains a second time. It is not
         # refused, and waits for the other groups to begin again too.
-        again = {*finishers, *earlier}
-        waiting = [member for member in self._joiners if member.replica_id not in again]
+        all_finishers = {*finishers, *earlier_finishers}
+        waiting = [member for member in self._joiners if member.replica_id not in all_finishers]
         waiting += [
             member
             for member in members
@@ -564,7 +566,7 @@ class LighthouseMachine:
             Publish(JobEvent(kind=EventKind.JOB_ENDED, evidence="every member left")),
         ]
 
-    def _link_closed(self, link: int, detail: str, now: float) -> list[Effect]:
+    def _on_link_closed(self, link: int, detail: str, now: float) -> list[Effect]:
         self._agents.link_closed(link)
         peer = self._roster.disconnect(link)
         if peer is None:
@@ -577,7 +579,8 @@ class LighthouseMachine:
                 self._detector.watch(member, now)
                 self._detector.link_closed(member, detail or "link closed without Goodbye", now)
                 # If a peer or an agent has seen the member fail too, it gets no time to reconnect.
-                if member in self._witnessed or self._agents.has_ended(member) is not None:
+                is_blamed = member in self._blamed_by_peers
+                if is_blamed or self._agents.peer_if_ended(member) is not None:
                     self._detector.confirm(member, now)
         else:
             self._detector.forget(member)
@@ -613,7 +616,7 @@ class LighthouseMachine:
         state = self._state
         config = self._config
         rivals = self._strangers.rivals(now)
-        is_new = way_out.has_just_begun(state, now)
+        has_just_begun = way_out.has_just_begun(state, now)
         return {
             **overview(state, self._roster, self._joiners, self._recoveries, now),
             "pace": self._pace.status(now),
@@ -622,14 +625,14 @@ class LighthouseMachine:
             # Always empty, and kept for programs that read it. Release 0.1.0 listed here the groups
             # that it kept out after repeated failures.
             "held": {},
-            "has_just_begun": is_new,
-            "waits": way_out.JUST_BEGUN if is_new else self._waits(now),
+            "has_just_begun": has_just_begun,
+            "waits": way_out.JUST_BEGUN if has_just_begun else self._why_waiting(now),
             "missed": [
                 {
                     "group": group,
                     "for_s": round(max(0.0, now - since), 3),
                     "next": way_out.NOTHING_YET
-                    if is_new
+                    if has_just_begun
                     else way_out.how_to_give_up(config, group),
                 }
                 for group, since in way_out.missed_groups(state, now).items()
@@ -647,8 +650,8 @@ class LighthouseMachine:
             "choice": way_out.choice(config, rivals) if rivals else "",
         }
 
-    def _waits(self, now: float) -> str:
+    def _why_waiting(self, now: float) -> str:
         state = self._state
         if state.round is not None:
             return way_out.waiting(state, now) or state.round.reported_why
-        return self._founding.why_nothing_begins(now) or self._founding.waits
+        return self._founding.why_nothing_begins(now) or self._founding.why_waiting

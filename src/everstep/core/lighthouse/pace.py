@@ -24,19 +24,36 @@ RECENT_S = 15.0
 POINTS_MAX = 240
 # The usual pace, a median over the graph, needs at least this many points. If steps are slow, the
 # current pace is the average over this many steps.
-POINTS_ENOUGH = 3
+POINTS_MIN = 3
 # If steps take longer than this, too few fit into RECENT_S, so the pace comes from their durations.
 SLOW_STEP_S = 2.0
 DURATIONS_MAX = 200
+# No heartbeat has reported a step yet.
+_NO_STEP = -1
 
 # A member's computing time is averaged over a window of this length.
 WINDOW_S = 60.0
 # A window with fewer steps than this is ignored.
-STEPS_ENOUGH = 10
+WINDOW_STEPS_MIN = 10
 # A group is slow if the others wait for it for at least this fraction of a step's time.
-SHARE = 0.1
+SLOW_SHARE = 0.1
 # The sections of a slow group are compared with those of at most this many others.
 PEERS_MAX = 100
+
+
+class _Sample(NamedTuple):
+    at: float
+    step: int
+
+
+class _Loss(NamedTuple):
+    step: int
+    value: float
+
+
+class _FailedSave(NamedTuple):
+    began_at: float
+    why: str
 
 
 class _Point(NamedTuple):
@@ -56,24 +73,22 @@ class Pace:
     """
 
     def __init__(self, history: str = "") -> None:
-        # The id of the job's history that is measured. The key "history" in `status` is unrelated.
+        # The id of the job's history that is measured.
         self.history = history
-        self._step = -1
+        self._step = _NO_STEP
         # The first step that a heartbeat reported. After a resume, it is the checkpoint's step.
-        self._first_step = -1
+        self._first_step = _NO_STEP
         self._stepped_at = 0.0
         # The seconds since the job's first step, split by what they were spent on.
-        self._time = JobTime()
+        self._job_time = JobTime()
         # Each member reports how fast it has seen the job step with all its groups. This is the
         # report with the most groups, and among those the one with the most steps.
         self._full_pace = FullPace()
         self._saved_at: float | None = None
-        # When the newest save that has failed began, and why it failed.
-        self._failed_save: tuple[float, str] | None = None
-        # The latest step for which a loss was reported, and that loss.
-        self._loss: tuple[int, float] | None = None
-        # These are the samples of the last RECENT_S, each a time and a step.
-        self._recent: collections.deque[tuple[float, int]] = collections.deque(
+        self._failed_save: _FailedSave | None = None
+        self._loss: _Loss | None = None
+        # These are the samples of the last RECENT_S.
+        self._recent: collections.deque[_Sample] = collections.deque(
             maxlen=round(RECENT_S / SAMPLE_S) + 1
         )
         self._points: list[_Point] = []
@@ -83,12 +98,21 @@ class Pace:
 
     def heard(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
         """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
-        if self._first_step < 0:
+        self._note_step(beat, now)
+        self._note_saves(beat, now)
+        self._note_full_pace(beat.full_pace)
+        if beat.loss is not None:
+            self._note_loss(_Loss(*beat.loss))
+        if not self._recent or now >= self._recent[-1].at + SAMPLE_S:
+            self._sample(groups, now)
+
+    def _note_step(self, beat: Heartbeat, now: float) -> None:
+        if self._first_step <= _NO_STEP:
             self._first_step = beat.step
         has_not_stepped = self._step == self._first_step
         if has_not_stepped and 0 <= beat.step < self._step:
             # The checkpoint has proved damaged, and the history begins with an older one.
-            self._step = -1
+            self._step = _NO_STEP
             self._first_step = beat.step
             self._recent.clear()
             self._points.clear()
@@ -99,18 +123,21 @@ class Pace:
             self._step = beat.step
             self._stepped_at = now
         if beat.step == self._step:
-            self._time = beat.job_time
-        self._note_saves(beat, now)
-        told, known = beat.full_pace, self._full_pace
-        if told.steps_per_s and (told.groups, told.steps) > (known.groups, known.steps):
-            self._full_pace = told
-        if beat.loss is not None and (self._loss is None or beat.loss[0] >= self._loss[0]):
-            self._loss = beat.loss
-        if self._recent and now < self._recent[-1][0] + SAMPLE_S:
-            return
-        self._recent.append((now, self._step))
+            self._job_time = beat.job_time
+
+    def _note_full_pace(self, reported: FullPace) -> None:
+        best = self._full_pace
+        if reported.steps_per_s and (reported.groups, reported.steps) > (best.groups, best.steps):
+            self._full_pace = reported
+
+    def _note_loss(self, loss: _Loss) -> None:
+        if self._loss is None or loss.step >= self._loss.step:
+            self._loss = loss
+
+    def _sample(self, groups: int, now: float) -> None:
+        self._recent.append(_Sample(now, self._step))
         if not self._points or now >= self._points[-1].at + self._interval_s:
-            loss = self._loss[1] if self._loss is not None else None
+            loss = self._loss.value if self._loss is not None else None
             self._points.append(_Point(now, self._step, loss, groups))
             if len(self._points) > POINTS_MAX:
                 del self._points[1::2]
@@ -125,8 +152,8 @@ class Pace:
                 self._saved_at = saved_at
         if beat.failed_save is not None:
             age_s, why = beat.failed_save
-            if self._failed_save is None or now - age_s > self._failed_save[0]:
-                self._failed_save = now - age_s, why
+            if self._failed_save is None or now - age_s > self._failed_save.began_at:
+                self._failed_save = _FailedSave(now - age_s, why)
 
     @property
     def _save_failure(self) -> str:
@@ -139,57 +166,58 @@ class Pace:
     def status(self, now: float) -> dict[str, object]:
         """Return the pace as plain JSON values.
 
-        `history` has the points of the graph, oldest first. Each point has its age in seconds, the
+        The key "history" has the graph, oldest first. Each point has its age in seconds, the
         steps per second since the previous point, and the loss.
         """
         pairs = itertools.pairwise(self._points)
-        # The first two fields of a point are its time and its step.
-        history = [(after, _rate(before[:2], after[:2])) for before, after in pairs]
+        graph = [(after, _rate(before, after)) for before, after in pairs]
         current: float | None
         usual: float | None
         if self._durations and statistics.median(self._durations) > SLOW_STEP_S:
-            current, usual = self._of_slow_steps(now)
+            current, usual = self._rates_of_slow_steps(now)
         else:
-            recent = [point for point in self._recent if now - point[0] <= RECENT_S]
+            recent = [sample for sample in self._recent if now - sample.at <= RECENT_S]
             current = _rate(recent[0], recent[-1]) if len(recent) > 1 else None
-            usual = _usual(history)
-        seen = sum(rate > 0 and point.groups >= self._full_pace.groups for point, rate in history)
-        if seen < POINTS_ENOUGH:
+            usual = _usual_rate(graph)
+        full_points = sum(
+            rate > 0 and point.groups >= self._full_pace.groups for point, rate in graph
+        )
+        if full_points < POINTS_MIN:
             # This lighthouse has hardly seen the job with all its groups, but its members may have.
             usual = self._full_pace.steps_per_s or usual
         return {
             "step": max(0, self._step),
-            "step_s_ago": round(now - self._stepped_at, 1) if self._step >= 0 else None,
+            "step_s_ago": round(now - self._stepped_at, 1) if self._step > _NO_STEP else None,
             "steps_per_s": _rounded(current),
             "usual_steps_per_s": _rounded(usual),
-            "loss": _plain(self._loss[1]) if self._loss is not None else None,
+            "loss": _json_loss(self._loss.value) if self._loss is not None else None,
             "saved_s_ago": round(now - self._saved_at, 1) if self._saved_at is not None else None,
             "save_failure": self._save_failure,
-            "time": msgspec.structs.asdict(self._time),
+            "time": msgspec.structs.asdict(self._job_time),
             "history": [
-                [round(now - point.at, 1), round(rate, 3), _plain(point.loss)]
-                for point, rate in history
+                [round(now - point.at, 1), round(rate, 3), _json_loss(point.loss)]
+                for point, rate in graph
             ],
         }
 
-    def _of_slow_steps(self, now: float) -> tuple[float, float]:
+    def _rates_of_slow_steps(self, now: float) -> tuple[float, float]:
         """Return the current and the usual steps a second, from the durations of single steps."""
-        latest = list(self._durations)[-POINTS_ENOUGH:]
+        latest = list(self._durations)[-POINTS_MIN:]
         # The step under way counts once it has taken longer than the one before.
         latest[-1] = max(latest[-1], now - self._stepped_at)
         return 1 / statistics.mean(latest), 1 / statistics.median(self._durations)
 
 
-def _usual(history: list[tuple[_Point, float]]) -> float | None:
+def _usual_rate(graph: list[tuple[_Point, float]]) -> float | None:
     """Return the median steps per second, over the times when the job stepped with all its groups.
 
     Otherwise a job that lacked groups for most of its time would seem to go at its usual pace.
     """
-    stepping = [(point.groups, rate) for point, rate in history if rate > 0]
-    if len(stepping) < POINTS_ENOUGH:
+    stepping = [(point.groups, rate) for point, rate in graph if rate > 0]
+    if len(stepping) < POINTS_MIN:
         return None
-    # "All groups" is the largest number of groups that at least POINTS_ENOUGH points have reached.
-    all_groups = sorted(groups for groups, _ in stepping)[-POINTS_ENOUGH]
+    # "All groups" is the largest number of groups that at least POINTS_MIN points have reached.
+    all_groups = sorted(groups for groups, _ in stepping)[-POINTS_MIN]
     return statistics.median_high(rate for groups, rate in stepping if groups >= all_groups)
 
 
@@ -199,26 +227,26 @@ def _rounded(steps_per_s: float | None) -> float | None:
     return round(steps_per_s, 3 if steps_per_s >= 0.1 else 6)
 
 
-def _plain(loss: float | None) -> float | str | None:
+def _json_loss(loss: float | None) -> float | str | None:
     """Return a loss that JSON can hold. NaN and infinity become text, as people must see them."""
     return loss if loss is None or math.isfinite(loss) else str(loss)
 
 
-def _rate(before: tuple[float, int], after: tuple[float, int]) -> float:
-    """Return the steps a second between two samples, each a time and a step."""
-    return (after[1] - before[1]) / (after[0] - before[0])
+def _rate(before: _Sample | _Point, after: _Sample | _Point) -> float:
+    """Return the steps a second between the two."""
+    return (after.step - before.step) / (after.at - before.at)
 
 
-class _Row(msgspec.Struct):
+class _Window(msgspec.Struct):
     """One member's current measuring window, and the result of its last complete window."""
 
     # When the current window began, and the totals in the member's heartbeat at that time.
     began_at: float
     steps: int
-    computed: dict[str, int]
+    computed_ms: dict[str, int]
     slowest_rank: int | None
     # The member's milliseconds of computing per step in the last complete window, by section.
-    per_step: dict[str, float] = {}
+    section_ms: dict[str, float] = {}
     # The sum over all sections, or None if the window had too few steps.
     per_step_ms: float | None = None
     why_slow: str = ""
@@ -234,9 +262,9 @@ class Stragglers:
     """
 
     def __init__(self) -> None:
-        self._rows: dict[MemberId, _Row] = {}
+        self._windows: dict[MemberId, _Window] = {}
         # This list has every `per_step_ms` that is known, in rising order.
-        self._sorted: list[float] = []
+        self._sorted_ms: list[float] = []
         self._quorum: Quorum | None = None
 
     def heard(
@@ -244,69 +272,74 @@ class Stragglers:
     ) -> list[Effect]:
         # A new quorum resets all windows, so that the cost of the change makes no group look slow.
         if quorum is not self._quorum:
-            self._rows = {}
-            self._sorted = []
+            self._windows = {}
+            self._sorted_ms = []
             self._quorum = quorum
-        row = self._rows.get(member)
-        if row is None:
-            self._rows[member] = _Row(now, beat.steps, beat.computed_ms, beat.slowest_rank)
+        window = self._windows.get(member)
+        if window is None:
+            self._windows[member] = _Window(now, beat.steps, beat.computed_ms, beat.slowest_rank)
             return []
-        if now < row.began_at + WINDOW_S:
+        if now < window.began_at + WINDOW_S:
             return []
-        steps = beat.steps - row.steps
-        step_ms = (now - row.began_at) * 1e3 / max(steps, 1)
-        if row.per_step_ms is not None:
-            del self._sorted[bisect.bisect_left(self._sorted, row.per_step_ms)]
-        row.per_step_ms = None
-        if steps >= STEPS_ENOUGH:
-            row.per_step = {
-                name: (ms - row.computed.get(name, 0)) / steps
+        steps = beat.steps - window.steps
+        step_ms = (now - window.began_at) * 1e3 / max(steps, 1)
+        if window.per_step_ms is not None:
+            del self._sorted_ms[bisect.bisect_left(self._sorted_ms, window.per_step_ms)]
+        window.per_step_ms = None
+        if steps >= WINDOW_STEPS_MIN:
+            window.section_ms = {
+                name: (ms - window.computed_ms.get(name, 0)) / steps
                 for name, ms in beat.computed_ms.items()
             }
-            row.per_step_ms = sum(row.per_step.values())
-            bisect.insort(self._sorted, row.per_step_ms)
-        row.began_at = now
-        row.steps = beat.steps
-        row.computed = beat.computed_ms
-        row.slowest_rank = beat.slowest_rank
-        was_slow = bool(row.why_slow)
-        row.why_slow = self._why_slow(row, step_ms)
-        if was_slow or not row.why_slow:
+            window.per_step_ms = sum(window.section_ms.values())
+            bisect.insort(self._sorted_ms, window.per_step_ms)
+        window.began_at = now
+        window.steps = beat.steps
+        window.computed_ms = beat.computed_ms
+        window.slowest_rank = beat.slowest_rank
+        was_slow = bool(window.why_slow)
+        window.why_slow = self._why_slow(window, step_ms)
+        if was_slow or not window.why_slow:
             return []
-        return [of_member(EventKind.GROUP_SLOW, member, evidence=row.why_slow)]
+        return [of_member(EventKind.GROUP_SLOW, member, evidence=window.why_slow)]
 
-    def _why_slow(self, row: _Row, step_ms: float) -> str:
+    def _why_slow(self, window: _Window, step_ms: float) -> str:
         """Return why this member is slow, or "" if it is not or too little is known."""
-        if row.per_step_ms is None or len(self._sorted) < 2:
+        if window.per_step_ms is None or len(self._sorted_ms) < 2:
             return ""
-        # The usual time is the median of the others, so this member's own entry is skipped.
-        middle = (len(self._sorted) - 1) // 2
-        if bisect.bisect_left(self._sorted, row.per_step_ms) <= middle:
-            middle += 1
-        usual_ms = self._sorted[middle]
-        if row.per_step_ms - usual_ms < SHARE * step_ms:
+        usual_ms = self._median_of_others(window.per_step_ms)
+        if window.per_step_ms - usual_ms < SLOW_SHARE * step_ms:
             return ""
         peers = [
-            peer.per_step
-            for peer in itertools.islice(self._rows.values(), PEERS_MAX)
-            if peer is not row
+            peer.section_ms
+            for peer in itertools.islice(self._windows.values(), PEERS_MAX)
+            if peer is not window
         ]
         excess_ms = {}
-        for section, ms in row.per_step.items():
+        for section, ms in window.section_ms.items():
             of_peers = [peer.get(section, 0.0) for peer in peers] or [0.0]
             excess_ms[section] = ms - statistics.median(of_peers)
         where = max(excess_ms, key=excess_ms.__getitem__)
         # MODEL is the section of the forward and backward pass. `slowest_rank` is the rank that
         # spends the most time outside of it, so it explains only the other sections.
-        if row.slowest_rank is not None and where != MODEL:
-            where += f" on its rank {row.slowest_rank}"
+        if window.slowest_rank is not None and where != MODEL:
+            where += f" on its rank {window.slowest_rank}"
         return (
-            f"it computes for {row.per_step_ms:.0f} ms a step, the others for {usual_ms:.0f} ms, "
-            f"and wait for it; the difference is in {where}"
+            f"it computes for {window.per_step_ms:.0f} ms a step, the others for "
+            f"{usual_ms:.0f} ms, and wait for it; the difference is in {where}"
         )
+
+    def _median_of_others(self, own_ms: float) -> float:
+        middle = (len(self._sorted_ms) - 1) // 2
+        if bisect.bisect_left(self._sorted_ms, own_ms) <= middle:
+            # Skip the member's own entry.
+            middle += 1
+        return self._sorted_ms[middle]
 
     def status(self) -> dict[str, str]:
         """Return the groups that are slow now, each with the reason."""
         return {
-            member.replica_id: row.why_slow for member, row in self._rows.items() if row.why_slow
+            member.replica_id: window.why_slow
+            for member, window in self._windows.items()
+            if window.why_slow
         }

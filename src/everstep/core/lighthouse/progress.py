@@ -42,7 +42,7 @@ LAGGARDS_MAX = 16
 NEWCOMER_FACTOR = 3.0
 NEWCOMER_S = 1.0
 # Two heartbeats report the same activity if its start times differ by at most this much.
-SAME_BEGINNING_S = 0.05
+SAME_START_S = 0.05
 
 
 class Stuck(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class _Laggard(msgspec.Struct):
     # When its training thread began its current activity, on the lighthouse's clock.
     since: float
     # The member was asked for a fresh heartbeat, since it seemed to have passed its limit.
-    is_asked: bool = False
+    is_probed: bool = False
 
 
 class ProgressJudge:
@@ -84,31 +84,30 @@ class ProgressJudge:
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: dict[MemberId, None] = {}
         # `_waiting` without the rejoined members that may be in a step past the job's end.
-        self._waiting_in_earnest: dict[MemberId, None] = {}
-        # The latest time at which any member began to wait.
-        self._waited_since = 0.0
+        self._waiting_before_end: dict[MemberId, None] = {}
+        self._last_wait_began_at = 0.0
         # How long each member's last transfer of the state from other members took.
         self._recovery_s: dict[MemberId, float] = {}
         # How often the others have gone on without each newcomer, by replica_id.
-        self._went_on_without: dict[str, int] = {}
+        self._times_left_out: dict[str, int] = {}
 
     def beat(self, member: MemberId, beat: Heartbeat, now: float) -> None:
         if beat.recovery is not None:
             self._recovery_s[member] = beat.recovery.seconds
         since = now - beat.activity_s
-        self._waiting_in_earnest.pop(member, None)
+        self._waiting_before_end.pop(member, None)
         if beat.activity is Activity.WAITING:
             self._laggards.pop(member, None)
             self._waiting[member] = None
             if not beat.may_overrun:
-                self._waiting_in_earnest[member] = None
-            self._waited_since = max(self._waited_since, since)
+                self._waiting_before_end[member] = None
+            self._last_wait_began_at = max(self._last_wait_began_at, since)
         else:
             self._waiting.pop(member, None)
             laggard = self._laggards.get(member)
             has_not_moved = (
                 laggard is not None
-                and abs(laggard.since - since) <= SAME_BEGINNING_S
+                and abs(laggard.since - since) <= SAME_START_S
                 and beat.activity is laggard.beat.activity
             )
             if has_not_moved:
@@ -116,13 +115,13 @@ class ProgressJudge:
             else:
                 self._laggards[member] = _Laggard(beat, since)
         if beat.steps >= STEPS_ENOUGH:
-            self._went_on_without.pop(member.replica_id, None)
+            self._times_left_out.pop(member.replica_id, None)
             self._learned.note(member, beat.longest_s)
 
     def forget(self, member: MemberId) -> None:
         self._laggards.pop(member, None)
         self._waiting.pop(member, None)
-        self._waiting_in_earnest.pop(member, None)
+        self._waiting_before_end.pop(member, None)
         self._recovery_s.pop(member, None)
         self._learned.forget(member)
 
@@ -136,10 +135,10 @@ class ProgressJudge:
             return quorum is not None and quorum.is_member(member)
 
         self._learned.keep_only(is_member)
-        for known in (self._laggards, self._waiting, self._waiting_in_earnest, self._recovery_s):
-            for member in list(known):
+        for table in (self._laggards, self._waiting, self._waiting_before_end, self._recovery_s):
+            for member in list(table):
                 if not is_member(member):
-                    del known[member]
+                    del table[member]
 
     def next_deadline(self) -> float | None:
         """Return when to ask the laggards for a heartbeat, or None while nobody can be stuck."""
@@ -149,7 +148,7 @@ class ProgressJudge:
         for laggard in self._laggards.values():
             if not is_of_the_script(laggard.beat):
                 return None
-            if not laggard.is_asked:
+            if not laggard.is_probed:
                 deadlines.append(self._awaited_since(laggard) + self.limit_of(laggard.beat))
         # The latest deadline counts, since nobody is stuck until all laggards are past their limit.
         return max(deadlines, default=None)
@@ -163,7 +162,7 @@ class ProgressJudge:
         if deadline is None or now < deadline:
             return []
         for laggard in self._laggards.values():
-            laggard.is_asked = True
+            laggard.is_probed = True
         return list(self._laggards)
 
     def verdict(self, member: MemberId, now: float) -> Stuck | None:
@@ -172,10 +171,10 @@ class ProgressJudge:
         It is stuck if it is past its limit, and every other member waits or is past its own limit.
         """
         laggard = self._laggards.get(member)
-        if laggard is None or not laggard.is_asked or not self._are_laggards_few():
+        if laggard is None or not laggard.is_probed or not self._are_laggards_few():
             return None
         limit = self.limit_of(laggard.beat)
-        if now < self._waited_since + limit:
+        if now < self._last_wait_began_at + limit:
             return None
         if not all(self._is_past_limit(other) for other in self._laggards.values()):
             return None
@@ -199,12 +198,12 @@ class ProgressJudge:
         # wait at least as long as the last transfer took.
         floor_s = max(NEWCOMER_S, self._recovery_s.get(member, 0.0))
         # The limit doubles each time, since some newcomers never get faster.
-        times = self._went_on_without.get(member.replica_id, 0)
+        times = self._times_left_out.get(member.replica_id, 0)
         limit = self._learned.seconds(NEWCOMER_FACTOR, floor_s) * 2**times
         waited_s = now - self._awaited_since(laggard)
         if waited_s < limit or not can_go_on():
             return None
-        self._went_on_without[member.replica_id] = times + 1
+        self._times_left_out[member.replica_id] = times + 1
         detail = (
             f"the others have waited {waited_s:.1f} s for its first steps, and go on until it is "
             "done"
@@ -214,12 +213,15 @@ class ProgressJudge:
     def limit_of(self, beat: Heartbeat) -> float:
         """Return for how many seconds the member that sent this heartbeat may stand still."""
         usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
-        is_usual = beat.steps >= STEPS_ENOUGH and beat.activity is not Activity.EVALUATING
-        may_be_at_end = bool(self._waiting) and not self._waiting_in_earnest
-        return usual if is_usual and not may_be_at_end else max(self._initial_s, usual)
+        is_warming_up = beat.steps < STEPS_ENOUGH
+        is_evaluating = beat.activity is Activity.EVALUATING
+        may_be_at_end = bool(self._waiting) and not self._waiting_before_end
+        if is_warming_up or is_evaluating or may_be_at_end:
+            return max(self._initial_s, usual)
+        return usual
 
     def _awaited_since(self, laggard: _Laggard) -> float:
-        return max(laggard.since, self._waited_since)
+        return max(laggard.since, self._last_wait_began_at)
 
     def _are_laggards_few(self) -> bool:
         """Return whether the laggards are few. If most members take long, that is on purpose."""

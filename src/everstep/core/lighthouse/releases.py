@@ -31,25 +31,28 @@ def of_job(state: JobState) -> tuple[str, ...] | None:
     return next((peer.hello.releases for peer in heard), None)
 
 
-def why_it_waits(peer: Peer, of_members: tuple[str, ...] | None) -> str:
+def why_kept_out(peer: Peer, job_releases: tuple[str, ...] | None) -> str:
     """Return why this joiner's release keeps it out, or "" if no conflict is known."""
-    own = peer.hello.releases
-    if len(own) > 1:
-        return f"the ranks of this group run Everstep {_named(own)}: install one release on all"
-    if of_members is None or own == of_members:
+    releases = peer.hello.releases
+    if _has_mixed_releases(peer):
+        return (
+            f"the ranks of this group run Everstep {_format(releases)}: install one release on all"
+        )
+    if job_releases is None or releases == job_releases:
         return ""
     return (
-        f"this group runs Everstep {_named(own)}, and the job's workers run {_named(of_members)}. "
+        f"this group runs Everstep {_format(releases)}, and the job's workers run "
+        f"{_format(job_releases)}. "
         "Install their release here, or stop the job, upgrade all workers and start it again"
     )
 
 
-def tell(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]:
+def warn_kept_out(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]:
     """Tell each of these joiners, once, if its release keeps it out."""
     out: list[Effect] = []
-    of_members = of_job(state)
+    job_releases = of_job(state)
     for peer in filter(None, map(state.roster.of, joiners)):
-        why = why_it_waits(peer, of_members)
+        why = why_kept_out(peer, job_releases)
         if why and why != peer.kept_out_for:
             peer.kept_out_for = why
             # The first message warns the user. The second tells the joiner what it is waiting for.
@@ -63,10 +66,15 @@ def tell(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]:
 
 def founders(joiners: Sequence[Peer]) -> list[Peer]:
     """Return the joiners that may form the first quorum: those with the most common release."""
-    # A group whose ranks run different releases cannot be a founder.
-    uniform = [peer.hello.releases for peer in joiners if len(peer.hello.releases) <= 1]
-    most = [releases for releases, _ in collections.Counter(uniform).most_common(1)]
-    return [peer for peer in joiners if peer.hello.releases in most]
+    uniform = [peer.hello.releases for peer in joiners if not _has_mixed_releases(peer)]
+    if not uniform:
+        return []
+    [(most_common, _)] = collections.Counter(uniform).most_common(1)
+    return [peer for peer in joiners if peer.hello.releases == most_common]
+
+
+def _has_mixed_releases(peer: Peer) -> bool:
+    return len(peer.hello.releases) > 1
 
 
 def _is_training(state: JobState) -> bool:
@@ -76,6 +84,6 @@ def _is_training(state: JobState) -> bool:
     )
 
 
-def _named(releases: tuple[str, ...]) -> str:
+def _format(releases: tuple[str, ...]) -> str:
     """Format the releases for a message. An empty name means 0.2.0, which sends none."""
-    return " and ".join(release or "0.2.0" for release in releases or ("",))
+    return " and ".join(release or "0.2.0" for release in releases) or "0.2.0"

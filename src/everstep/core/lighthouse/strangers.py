@@ -39,11 +39,13 @@ from everstep.core.messages import Close, Effect, Hello, Log, Refused, Waiting
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import Quorum, QuorumId, RefusalCode
 
+# This is below every step that a process with state can report.
+_NO_CHECKPOINT = -1
 # A verdict is the refusal of a Hello, or None, and the effects that go with it.
 Verdict = tuple[Refused | None, list[Effect]]
 
 
-class _Unheard(msgspec.Struct):
+class _UnseenState(msgspec.Struct):
     """The groups whose state the operator has given up before anybody had seen it.
 
     No branch identifies that state, so it is recognised by the group's name alone.
@@ -69,14 +71,14 @@ class Strangers:
         self._changes = changes
         # The operator started a new history while absent groups might still have held state.
         # That state stays given up until the job ends.
-        self._given_up_unheard: _Unheard | None = None
+        self._given_up_unseen: _UnseenState | None = None
         self._has_operator_given_up = False
-        # The quorum that was current when `tidy` last ran.
-        self._tidied_in: QuorumId | None = None
-        # The groups of each rival state, and the text that asks the operator to choose. The text is
-        # cached while the groups stay the same, even though the steps in it get out of date.
-        self._choice: tuple[object, str] = (None, "")
-        self._is_choice_told = False
+        self._last_checked_quorum: QuorumId | None = None
+        # The text that asks the operator to choose is cached while the groups of each rival state
+        # stay the same, even though the steps in it get out of date.
+        self._rival_groups: list[list[str]] = []
+        self._choice_text = ""
+        self._has_warned_of_rivals = False
 
     # ---- a Hello
 
@@ -85,14 +87,14 @@ class Strangers:
         state = self._state
         branch = _branch_of(hello)
         if branch is None:
-            if self._given_up_unheard is not None:
-                self._given_up_unheard.started_anew.add(hello.report.member.replica_id)
-            out = self._doubt_the_record(hello, None, now) + self._hear_of_peers(hello, now)
-            self._note_ids(hello)
+            if self._given_up_unseen is not None:
+                self._given_up_unseen.started_anew.add(hello.report.member.replica_id)
+            out = self._drop_record_if_outdated(hello, None, now) + self._miss_peers_of(hello, now)
+            self._advance_ids_past(hello)
             return None, out
         state.gone.pop(hello.report.member.replica_id, None)
         verdict = self._judge_state(hello, branch, now)
-        self._note_ids(hello)
+        self._advance_ids_past(hello)
         return verdict
 
     def _judge_state(self, hello: Hello, branch: Branch, now: float) -> Verdict:
@@ -100,11 +102,11 @@ class Strangers:
         state = self._state
         name = hello.report.member.replica_id
         is_member = self._is_member(hello, branch)
-        if not is_member and self._is_over(hello, branch):
+        if not is_member and self._is_obsolete(hello, branch):
             state.stop_missing(name)
-            return self._give_way(hello)
-        out = self._doubt_the_record(hello, branch, now)
-        if state.current is not None and (is_member or self._is_carried_on(branch)):
+            return self._refuse_obsolete(hello)
+        out = self._drop_record_if_outdated(hello, branch, now)
+        if state.current is not None and (is_member or self._is_held_by_member(branch)):
             state.stop_missing(name)
             return None, out
         out += self._note_stranger(hello, branch, now)
@@ -115,7 +117,7 @@ class Strangers:
             refusal, more = self._judge_state(hello, branch, now)
             return refusal, out + more
         detail = f"{why}. Group {name} keeps its state meanwhile"
-        return Refused(RefusalCode.STRANGER, detail), out + self._tell_the_choice(now)
+        return Refused(RefusalCode.STRANGER, detail), out + self._warn_of_rivals(now)
 
     def _is_member(self, hello: Hello, branch: Branch) -> bool:
         """Return whether the process is in the current quorum, or has entered a proposed one."""
@@ -128,12 +130,12 @@ class Strangers:
             return state.proposals[branch.newest].is_member(member)
         return served.continues(branch) and state.is_current(member)
 
-    def _is_carried_on(self, branch: Branch) -> bool:
+    def _is_held_by_member(self, branch: Branch) -> bool:
         """Return whether a connected member holds this state, or a later step of it."""
         served = self._state.served
         return served is not None and served.continues(branch) and self._state.has_holder()
 
-    def _is_over(self, hello: Hello, branch: Branch) -> bool:
+    def _is_obsolete(self, hello: Hello, branch: Branch) -> bool:
         """Return whether the job has finished with this state, or it was given up or saved."""
         state = self._state
         if any(closed.continues(branch) for closed in state.closed):
@@ -142,26 +144,26 @@ class Strangers:
         if state.gives_up and (is_known or self._has_operator_given_up):
             return True
         if not is_known:
-            unheard = self._given_up_unheard
-            return unheard is not None and unheard.has(hello.report.member.replica_id)
+            unseen = self._given_up_unseen
+            return unseen is not None and unseen.has(hello.report.member.replica_id)
         return self._is_in_checkpoint(hello, branch)
 
     def _is_in_checkpoint(self, hello: Hello, branch: Branch) -> bool:
         """Return whether the job resumes from a checkpoint that has all of this process's steps."""
         state = self._state
         report = hello.report
-        # `start_step` is the checkpoint's step. It is -1 if the job still runs this process's own
-        # history, or if no group waits to begin a new one.
-        if state.current is not None:
-            start_step = state.start_step if branch.history != state.history else -1
-        else:
+        if state.current is None:
             joiners = filter(None, map(self._roster.of, state.joiners))
-            start_step = max((peer.hello.start_step for peer in joiners), default=-1)
+            start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
+        elif branch.history == state.history:
+            start_step = _NO_CHECKPOINT
+        else:
+            start_step = state.start_step
         # Only a process that waits for the lighthouse (`is_unsettled`) cannot have made another
         # step since its report.
         return report.step < start_step or (report.step == start_step and report.is_unsettled)
 
-    def _give_way(self, hello: Hello) -> Verdict:
+    def _refuse_obsolete(self, hello: Hello) -> Verdict:
         """Refuse a process whose state is obsolete. It ends, or joins again without state."""
         state = self._state
         member = hello.report.member
@@ -176,7 +178,9 @@ class Strangers:
 
     # ---- the record
 
-    def _doubt_the_record(self, hello: Hello, branch: Branch | None, now: float) -> list[Effect]:
+    def _drop_record_if_outdated(
+        self, hello: Hello, branch: Branch | None, now: float
+    ) -> list[Effect]:
         """Forget the record's quorums if this process proves that the job has moved past them.
 
         If the lighthouse has already formed a new quorum from that record, the record stays. The
@@ -196,7 +200,7 @@ class Strangers:
         # quorum ids, so the branch needs no history.
         knows_more = (
             newest is not None
-            and self._is_news(hello)
+            and self._names_unknown_quorum(hello)
             and Branch(hello.lighthouse, "", newest, hello.gaps).has_passed(served.newest)
         )
         if not is_further and not knows_more:
@@ -209,7 +213,7 @@ class Strangers:
         state.history = ""
         return [state.persist(), Log("journal is out of date", {"why": why}), *closing]
 
-    def _is_news(self, hello: Hello) -> bool:
+    def _names_unknown_quorum(self, hello: Hello) -> bool:
         """Return whether the process names a quorum that the record and earlier Hellos did not."""
         state = self._state
         newest = hello.report.newest
@@ -218,19 +222,19 @@ class Strangers:
         # `counter` is the highest quorum id in the record as it was loaded, or in a Hello since.
         return hello.lighthouse != state.lighthouse or newest > state.counter
 
-    def _hear_of_peers(self, hello: Hello, now: float) -> list[Effect]:
+    def _miss_peers_of(self, hello: Hello, now: float) -> list[Effect]:
         """Wait for the peers of a process without state, if the record lacks its last quorum.
 
         Those peers may still hold the state of that quorum.
         """
         state = self._state
-        if not self._is_news(hello) or state.gives_up or state.has_holder():
+        if not self._names_unknown_quorum(hello) or state.gives_up or state.has_holder():
             return []
         others = (name for name in hello.peers if name != hello.report.member.replica_id)
         are_new = [state.miss(name, now, None) for name in others]
         return [state.persist()] if any(are_new) else []
 
-    def _note_ids(self, hello: Hello) -> None:
+    def _advance_ids_past(self, hello: Hello) -> None:
         """Begin a later epoch if needed, so that the next ids are new to this process.
 
         The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number.
@@ -284,15 +288,15 @@ class Strangers:
         state.missed[name] = Missed(now, branch)
         return [state.persist(), *out] if any(are_new) else out
 
-    def tidy(self) -> None:
+    def stop_missing_outdated(self) -> None:
         """Stop waiting for state that the job has moved past. This runs once for each quorum."""
         state = self._state
         quorum_id = state.current.id if state.current is not None else None
-        if quorum_id == self._tidied_in:
+        if quorum_id == self._last_checked_quorum:
             return
-        self._tidied_in = quorum_id
+        self._last_checked_quorum = quorum_id
         if state.ended:
-            self._given_up_unheard = None
+            self._given_up_unseen = None
         past = list(state.closed)
         if state.served is not None and state.missed and state.has_holder():
             past.append(state.served)
@@ -314,8 +318,8 @@ class Strangers:
 
     def _quorum_of(self, branch: Branch) -> Quorum | None:
         """Return the branch's last quorum, or None. A stranger sends it in its second Hello."""
-        lists = (s.hello.quorum for s in self._state.strangers.values() if s.branch == branch)
-        return next((q for q in lists if q is not None and q.id == branch.newest), None)
+        quorums = (s.hello.quorum for s in self._state.strangers.values() if s.branch == branch)
+        return next((q for q in quorums if q is not None and q.id == branch.newest), None)
 
     def _branch_to_take_over(self, now: float) -> tuple[Branch | None, str]:
         """Return the branch whose last quorum can be taken over now, or None and the reason."""
@@ -325,7 +329,7 @@ class Strangers:
             if choice := self.choice(now):
                 return None, choice
             strangers = [s for s in strangers if not state.served.continues(s.branch)]
-            if not strangers or not self._is_nobody_back(now):
+            if not strangers or not self._are_all_members_overdue(now):
                 reason = "the lighthouse waits for the groups of the newest quorum that it knows"
                 return None, way_out.waiting(state, now) or reason
         branch = self._newest_branches(strangers)[0]
@@ -337,11 +341,11 @@ class Strangers:
         was_left_out = state.has_issued(branch.lighthouse, branch.newest)
         if was_left_out and not state.joiners and now < came_at + state.config.join_timeout_s:
             return None, "a group that starts again may bring a checkpoint with more steps"
-        if not was_left_out and self._may_be_outrun(quorum, now):
+        if not was_left_out and self._may_newer_state_come(quorum, now):
             return None, "the lighthouse has lost its record, and a newer state may still connect"
         return branch, ""
 
-    def _may_be_outrun(self, quorum: Quorum, now: float) -> bool:
+    def _may_newer_state_come(self, quorum: Quorum, now: float) -> bool:
         """Return whether a group that nobody has named may still connect with a newer state.
 
         A member that is gone may have trained on with groups that joined after this quorum. Only
@@ -353,7 +357,7 @@ class Strangers:
         heard = {stranger.hello.report.member for stranger in state.strangers.values()}
         return not heard.issuperset(quorum.member_ids)
 
-    def _is_nobody_back(self, now: float) -> bool:
+    def _are_all_members_overdue(self, now: float) -> bool:
         """Return whether every member in the record has missed its deadline to reconnect."""
         state = self._state
         deadlines = [state.may_return_until.get(member) for member in state.known_members]
@@ -388,7 +392,7 @@ class Strangers:
             out += self._changes.tell_evicted(joiner, "the lighthouse takes over a running job")
         out += self._close_links("the lighthouse takes over a running job: say Hello again")
         for hello in hellos:
-            self._note_ids(hello)
+            self._advance_ids_past(hello)
         state.take_over(quorum, branch)
         for member in quorum.member_ids:
             is_gone = member.replica_id in state.gone
@@ -416,12 +420,12 @@ class Strangers:
         step = max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders)
         names = [peer.member.replica_id for peer in holders]
         # If a member and a stranger share a name, `keep` picks the stranger, so omit the member.
-        found = [Rival([name for name in names if name not in state.strangers], step)]
+        rivals = [Rival([name for name in names if name not in state.strangers], step)]
         for branch in self._newest_branches(here):
             reports = [s.hello.report for s in here if s.branch == branch]
             names = [report.member.replica_id for report in reports]
-            found.append(Rival(names, max(report.step for report in reports)))
-        return found
+            rivals.append(Rival(names, max(report.step for report in reports)))
+        return rivals
 
     def choice(self, now: float) -> str:
         """Return the text that asks the operator to choose among rivals, or "" without rivals."""
@@ -429,17 +433,18 @@ class Strangers:
         if not rivals:
             return ""
         groups = [rival.groups for rival in rivals]
-        if groups != self._choice[0]:
-            self._choice = groups, way_out.choice(self._state.config, rivals)
-            self._is_choice_told = False
-        return self._choice[1]
+        if groups != self._rival_groups:
+            self._rival_groups = groups
+            self._choice_text = way_out.choice(self._state.config, rivals)
+            self._has_warned_of_rivals = False
+        return self._choice_text
 
-    def _tell_the_choice(self, now: float) -> list[Effect]:
+    def _warn_of_rivals(self, now: float) -> list[Effect]:
         """Warn the members, once, that a rival exists. They train on, and would not notice it."""
         choice = self.choice(now)
-        if not choice or self._is_choice_told:
+        if not choice or self._has_warned_of_rivals:
             return []
-        self._is_choice_told = True
+        self._has_warned_of_rivals = True
         sends = self._roster.send(Waiting(choice, is_warning=True), self._state.known_members)
         return [*sends, Log("two states", {"why": choice})]
 
@@ -479,7 +484,7 @@ class Strangers:
         state = self._state
         self._has_operator_given_up = True
         if state.is_clueless or state.missed:
-            self._given_up_unheard = _Unheard(
+            self._given_up_unseen = _UnseenState(
                 missed=None if state.is_clueless else frozenset(state.missed),
                 started_anew={joiner.replica_id for joiner in state.joiners},
             )

@@ -20,13 +20,13 @@ class Successor(LighthouseMachine):
         out = super().start(now)
         state = self._state
         # The workers that no agent has reported as running yet, each with its member.
-        self._member_of: dict[str, MemberId] = {}
+        self._unconfirmed_workers: dict[str, MemberId] = {}
         for member in state.known_members:
             workers = state.workers_of(member)
             # A worker's name is "" if no agent started it. Nobody would report such a worker, so
             # its member keeps the long wait.
             if workers and all(workers):
-                self._member_of |= dict.fromkeys(workers, member)
+                self._unconfirmed_workers |= dict.fromkeys(workers, member)
                 self._workers.without_agent.add(member)
                 state.expect_back(member, now + self._config.heartbeat_timeout_s)
         return out
@@ -43,8 +43,10 @@ class Successor(LighthouseMachine):
         A living worker may be slow to connect, because a C call holds the GIL.
         """
         state = self._state
-        member = self._member_of.pop(worker, None)
-        if member is None or any(each in self._member_of for each in state.workers_of(member)):
+        member = self._unconfirmed_workers.pop(worker, None)
+        if member is None or any(
+            each in self._unconfirmed_workers for each in state.workers_of(member)
+        ):
             return
         self._workers.without_agent.discard(member)
         # Extend the wait only if the member is still awaited. The failure detector stops watching
