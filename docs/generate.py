@@ -169,20 +169,20 @@ def _shown(default: object) -> object:
 
 
 def _our_options() -> Iterator[str]:
-    ours = [option for option in OPTIONS if option.of == "everstep"]
-    rows = [(_flags(it), f"`{it.variable}`", _default(it), it.explained) for it in ours]
+    ours = [option for option in OPTIONS if option.tool == "everstep"]
+    rows = [(_flags(it), f"`{it.variable}`", _default(it), it.full_help) for it in ours]
     yield from _table(("option", "variable", "default", "meaning"), rows)
 
 
 def _torchrun_options() -> Iterator[str]:
     yield from _options_of("torchrun")
-    needless = [_flags(it) for it in OPTIONS if it.of == "torchrun" and not it.has_effect]
+    needless = [_flags(it) for it in OPTIONS if it.tool == "torchrun" and not it.has_effect]
     yield from ("", f"These have no effect: {', '.join(needless)}.")
 
 
 def _options_of(owner: str) -> Iterator[str]:
-    options = [option for option in OPTIONS if option.of == owner and option.has_effect]
-    rows = [(_flags(it), _default(it), it.explained) for it in options]
+    options = [option for option in OPTIONS if option.tool == owner and option.has_effect]
+    rows = [(_flags(it), _default(it), it.full_help) for it in options]
     yield from _table(("option", "default", "meaning"), rows)
 
 
@@ -191,8 +191,8 @@ def _flags(option: Option) -> str:
 
 
 def _default(option: Option) -> str:
-    if option.otherwise or option.is_switch or not option.default:
-        return option.otherwise
+    if option.default_in_words or option.is_switch or not option.default:
+        return option.default_in_words
     return f"`{option.default}`"
 
 

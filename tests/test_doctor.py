@@ -63,5 +63,5 @@ def test_a_gpu_in_trouble_is_named_with_a_remedy(
     found = next(
         found for found in doctor.examine(None) if found.what.startswith("GPU ") or found.is_fatal
     )
-    assert said in found.said
+    assert said in found.detail
     assert (found.is_fatal, bool(found.remedy)) == (is_fatal, True)

@@ -34,7 +34,7 @@ TOKEN = "c2VjcmV0IG9mIGEgam9i+/=="
     ],
 )
 def test_a_time_is_read(written: str, seconds: float) -> None:
-    assert spelling.SECONDS.of(written, "--timeout") == seconds
+    assert spelling.SECONDS.parse(written, "--timeout") == seconds
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_a_time_is_read(written: str, seconds: float) -> None:
 )
 def test_a_doubtful_time_is_refused_with_what_to_write(written: str, advice: str) -> None:
     with pytest.raises(ConfigError, match=f"--timeout='{written}' must be .*{advice}"):
-        spelling.SECONDS.of(written, "--timeout")
+        spelling.SECONDS.parse(written, "--timeout")
 
 
 def token_file(folder: Path, content: bytes) -> Path:

@@ -98,7 +98,7 @@ def _run(arguments: list[str]) -> int:
         return 0
     settings = settings_of(arguments[1:], os.environ)
     configure_logging("text")
-    options.log_as_said(settings.said)
+    options.apply_log_options(settings.options)
     # Importing the agent is slow, so it comes after parsing, where `--help` has already exited.
     from everstep.launcher import agent
 
@@ -154,7 +154,7 @@ def _commands_in_groups() -> str:
 def option(*flags: str, kind: spelling.Kind[Any] | None = None, **how: Any) -> Option:
     """Declare an option for argparse. `kind` parses its value, or raises ConfigError."""
     if kind is not None:
-        how["type"] = lambda text: kind.of(text, flags[-1])
+        how["type"] = lambda text: kind.parse(text, flags[-1])
     return flags, how
 
 
@@ -186,7 +186,7 @@ def _path(text: str) -> Path:
     An empty path usually comes from a shell variable that is not set, and would mean the current
     folder.
     """
-    if not spelling.bare(text):
+    if not spelling.unquoted(text):
         raise ConfigError(
             "an option for a file or folder is empty: give its path, or leave the option out"
         )
@@ -321,9 +321,9 @@ def lighthouse(said: Said) -> None:
 def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
     """Return the settings that `--bind HOST:PORT` and `--bind PORT` stand for."""
     # `--bind 0` is short for 0.0.0.0, and is not a port. LighthouseSettings rejects an empty value.
-    if bind is None or spelling.bare(bind) in ("", "0"):
+    if bind is None or spelling.unquoted(bind) in ("", "0"):
         return {}
-    address = addresses.ADDRESS.of(bind, "--bind")
+    address = addresses.ADDRESS.parse(bind, "--bind")
     if address.port is None:
         return {"bind": address.host}
     if port not in (None, address.port):
@@ -620,10 +620,10 @@ def doctor(said: Said) -> int:
         if found.is_fatal:
             is_fatal = True
         if not found.remedy:
-            _print_line(f"ok   {found.what}: {found.said}")
+            _print_line(f"ok   {found.what}: {found.detail}")
             continue
         mark = "BAD" if found.is_fatal else "look"
-        _print_line(f"{mark:<5}{found.what}: {found.said}\n     -> {found.remedy}")
+        _print_line(f"{mark:<5}{found.what}: {found.detail}\n     -> {found.remedy}")
     return int(is_fatal)
 
 

@@ -10,7 +10,7 @@
 from everstep.core.restarts.restart_events import (
     Closed,
     CloseGroup,
-    DrainAsked,
+    DrainRequested,
     Exit,
     GroupEnded,
     Joined,
@@ -19,13 +19,13 @@ from everstep.core.restarts.restart_events import (
     LinkChanged,
     NodesWait,
     Report,
+    ReportFailure,
+    ReportHealth,
     RestartAction,
     RestartEvent,
     RoundOver,
     StartWorkers,
     StopWorkers,
-    TellFailure,
-    TellHealth,
     WorkerGone,
 )
 from everstep.core.restarts.restart_policy import (
@@ -115,7 +115,7 @@ class RestartStage:
         self._tell(JoinFailed(_name(group), int(code), "too few nodes came"))
 
     def _drain(self) -> None:
-        self._tell(DrainAsked("SIGTERM"))
+        self._tell(DrainRequested("SIGTERM"))
 
     def _wait(self, seconds: str) -> None:
         assert self._machine is not None
@@ -164,7 +164,7 @@ def _said(action: RestartAction) -> str:
             )
         case StopWorkers(group, attempt, how):
             return f"{group or '-'}: stop attempt {attempt}: {how.value}"
-        case TellHealth(group, health):
+        case ReportHealth(group, health):
             return f"{group or '-'}: this node is {health.value}"
         case CloseGroup(group):
             return f"{group or '-'}: close for all"
@@ -172,7 +172,7 @@ def _said(action: RestartAction) -> str:
             return f"{group or '-'}: ended with {code}"
         case Exit(code):
             return f"exit {code}"
-        case TellFailure(group, _, then):
+        case ReportFailure(group, _, then):
             return f"{group or '-'}: tell everybody of the failure: {then}"
         case Report():
             return ""

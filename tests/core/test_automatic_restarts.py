@@ -4,12 +4,12 @@ import pytest
 
 from everstep.core.restarts.budget import AutomaticBudget, BudgetPolicy, Exhausted
 from everstep.core.restarts.restart_events import (
-    DrainAsked,
+    DrainRequested,
     Exit,
     JobFinished,
     Joined,
     JoinNext,
-    TellFailure,
+    ReportFailure,
     WorkerGone,
 )
 from everstep.core.restarts.restart_policy import RestartConfig, RestartMachine, RestartPolicyName
@@ -51,7 +51,9 @@ def test_a_job_that_never_begins_is_given_up():
     budget = AutomaticBudget(AUTOMATIC)
     *pauses, last = [budget.ask("0", ran_s=3.0, steps=0) for _ in range(3)]
     assert pauses == [0.0, 1.0]
-    assert last == Exhausted("3 starts in a row ended before the first step", was_given=True)
+    assert last == Exhausted(
+        "3 starts in a row ended before the first step", were_restarts_allowed=True
+    )
 
 
 def test_a_job_that_dies_at_the_same_step_again_and_again_is_given_up():
@@ -77,7 +79,7 @@ def test_a_worker_that_asks_not_to_be_started_again_is_not(code):
 
 def test_a_drained_group_is_not_started_again():
     machine = running()
-    machine.receive(DrainAsked("SIGTERM"), 1.0)
+    machine.receive(DrainRequested("SIGTERM"), 1.0)
     assert machine.receive(gone(signal=15, steps=50, reached=50), 2.0)[-1] == Exit(92)
 
 
@@ -91,5 +93,5 @@ def test_a_pause_ends_with_the_training():
 
 def test_without_restarts_the_line_about_a_death_names_the_option():
     told = running(BudgetPolicy()).receive(gone(signal=9, steps=50), 1.0)[0]
-    assert isinstance(told, TellFailure)
+    assert isinstance(told, ReportFailure)
     assert "--max-restarts auto" in told.then

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.core.hangs.hang import LOOK_MIN_S, Hung
+from everstep.core.hangs.hang import POLL_MIN_S, Hung
 from everstep.core.hangs.limits import ENOUGH, HEARTBEAT, LimitPolicy, Limits, Observed, faded
 from tests.core.hang_stage import HangStage
 from tests.core.story import told_again
@@ -118,7 +118,7 @@ def test_looks_are_never_closer_than_the_least_interval_but_for_a_deadline() -> 
     stage.run("limits step=0.001")
     stage.run("spawn 0")
     stage.advance(10.0)
-    assert stage.looks <= 10.0 / LOOK_MIN_S + 1
+    assert stage.looks <= 10.0 / POLL_MIN_S + 1
 
 
 @given(st.lists(st.floats(0.001, 1000.0), min_size=1, max_size=20), st.floats(1.0, 10.0))

@@ -2,11 +2,11 @@
 
 from everstep.core.restarts.restart_events import (
     CODE_FAILED,
-    EndAsked,
+    EndRequested,
     GroupEnded,
     Joined,
     JoinNext,
-    RestartAsked,
+    RestartRequested,
     ReviveGroup,
     Stop,
     StopWorkers,
@@ -47,7 +47,7 @@ def test_a_group_that_was_given_up_starts_again_with_its_restarts():
     machine.receive(Joined("1", 1), 100.0)
     ends(machine, 2)
     assert machine.stage("1") is GroupStage.ENDED
-    assert machine.receive(RestartAsked("1", "asked"), 100.0)[1:] == [
+    assert machine.receive(RestartRequested("1", "asked"), 100.0)[1:] == [
         ReviveGroup("1"),
         JoinNext("1", 1),
     ]
@@ -57,19 +57,19 @@ def test_a_group_that_was_given_up_starts_again_with_its_restarts():
 
 def test_a_restart_uses_up_none():
     machine = running(max_restarts=0)
-    assert StopWorkers("1", 1, Stop.ASK) in machine.receive(RestartAsked("1", "asked"), 1.0)
+    assert StopWorkers("1", 1, Stop.ASK) in machine.receive(RestartRequested("1", "asked"), 1.0)
     assert ends(machine, 1) == [JoinNext("1", 0)]
 
 
 def test_a_group_that_hangs_is_killed_after_its_short_time_whatever_the_term_timeout():
     machine = running()
-    machine.receive(EndAsked("1", "stopped", within_s=16.0), 0.0)
+    machine.receive(EndRequested("1", "stopped", within_s=16.0), 0.0)
     assert machine.tick(16.0) == [StopWorkers("1", 1, Stop.KILL)]
     assert ends(machine, 1) == [GroupEnded("1", 0, "stopped")]
 
 
 def test_a_member_of_a_stopped_job_has_any_time_for_its_checkpoint_and_never_starts_again():
     machine = running()
-    assert machine.receive(EndAsked("1", "stopped", is_by_themselves=True), 0.0) == []
+    assert machine.receive(EndRequested("1", "stopped", workers_leave_unsignalled=True), 0.0) == []
     assert machine.next_deadline() is None
     assert ends(machine, 1)[-1].code == CODE_FAILED

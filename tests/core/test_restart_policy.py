@@ -7,10 +7,10 @@ import pytest
 from everstep.core.rendezvous.node_messages import NodeHealth
 from everstep.core.restarts.budget import Exhausted, RestartBudget
 from everstep.core.restarts.restart_events import (
-    NEVER_AGAIN,
+    NO_RESTART_CODES,
     Closed,
     CloseGroup,
-    DrainAsked,
+    DrainRequested,
     Exit,
     GroupEnded,
     Joined,
@@ -18,13 +18,13 @@ from everstep.core.restarts.restart_events import (
     JoinNext,
     LinkChanged,
     NodesWait,
+    ReportHealth,
     RestartAction,
     RestartEvent,
     RoundOver,
     StartWorkers,
     Stop,
     StopWorkers,
-    TellHealth,
     WorkerGone,
 )
 from everstep.core.restarts.restart_policy import (
@@ -91,7 +91,7 @@ class World:
                 case Exit(code):
                     assert set(self.ended) == set(self.alive)
                     self.exit_code = code
-                case TellHealth(group, health):
+                case ReportHealth(group, health):
                     assert health is not NodeHealth.FINISHED or not self.alive[group]
                 case CloseGroup(_, reason):
                     assert reason
@@ -103,7 +103,7 @@ class World:
         self, group: str, rank: int, code: int | None = None, signal: int | None = None
     ) -> None:
         del self.alive[group][rank]
-        if code in NEVER_AGAIN:
+        if code in NO_RESTART_CODES:
             self.never.add(group)
         attempt = self.attempts[group]
         self.tell(
@@ -133,7 +133,7 @@ class World:
             case 2 if rng.random() < 0.1:
                 self.tell(RoundOver(group, "silent"))
             case 3 if rng.random() < 0.1:
-                self.tell(DrainAsked("SIGTERM"))
+                self.tell(DrainRequested("SIGTERM"))
             case 4 if rng.random() < 0.1:
                 self.tell(Closed(group, "why", exit_code=rng.choice([1, None, 93])))
             case 5 if rng.random() < 0.1:
@@ -161,7 +161,7 @@ class World:
                 self.gone(
                     group,
                     rank,
-                    code=0 if kind < 0.7 else 1 if kind < 0.97 else rng.choice(NEVER_AGAIN),
+                    code=0 if kind < 0.7 else 1 if kind < 0.97 else rng.choice(NO_RESTART_CODES),
                 )
 
 
@@ -205,7 +205,7 @@ def test_attempts_that_do_not_pass_the_furthest_step_are_given_up_whatever_the_b
     assert all(isinstance(budget.ask("", 60.0, 5, step), float) for step in reached)
     answer = budget.ask("", 60.0, 0, 0)
     assert isinstance(answer, Exhausted)
-    assert answer.was_given
+    assert answer.were_restarts_allowed
     assert "3 starts in a row ended without passing step 51" in answer.why
 
 

@@ -7,7 +7,7 @@ import pytest
 from everstep.core.failover.letters import Peer
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.errors import ConfigError
-from everstep.launcher.failover_news import say_which_node_is_needed
+from everstep.launcher.failover_news import log_which_node_is_needed
 from everstep.launcher.meeting import Failover
 from everstep.settings.host_lists import scheduled_hosts
 from tests.launcher.typed import TOKEN, settings
@@ -90,7 +90,7 @@ def test_without_a_token_no_node_listens_beyond_loopback():
 )
 def test_without_failover_a_line_says_which_node_is_needed_and_what_helps(line, said, caplog):
     with caplog.at_level(logging.INFO, "everstep.launcher"):
-        say_which_node_is_needed(settings(f"{line} x.py", TOKEN))
+        log_which_node_is_needed(settings(f"{line} x.py", TOKEN))
     assert said in caplog.text
 
 

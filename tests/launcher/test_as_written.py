@@ -8,7 +8,7 @@ import pytest
 from everstep.errors import ConfigError
 from everstep.launcher import option_kinds as kinds
 from everstep.launcher.option_table import OPTIONS, Option
-from everstep.launcher.options import Values, read
+from everstep.launcher.options import ParsedOptions, read
 from everstep.settings import spelling
 from tests.launcher.typed import settings, values
 from tests.support.editors import SAVED, WRAPPED
@@ -67,19 +67,19 @@ trainer:
 
 
 def spellings_of(option: Option) -> tuple[str, str]:
-    if option.kind.said.startswith("one of "):
-        last = option.kind.said.rpartition(" ")[2]
+    if option.kind.expected.startswith("one of "):
+        last = option.kind.expected.rpartition(" ")[2]
         return last, last.upper().replace("-", "_")
     return SPELLINGS.get(option.kind, ("1", "1"))
 
 
-def from_file(folder: Path, text: str | bytes, option: str = "--config") -> Values:
+def from_file(folder: Path, text: str | bytes, option: str = "--config") -> ParsedOptions:
     path = folder / "job.yaml"
     path.write_bytes(text.encode() if isinstance(text, str) else text)
     return read([option, str(path)], {})
 
 
-def understood(found: Values) -> dict[str, object]:
+def understood(found: ParsedOptions) -> dict[str, object]:
     given = {o.name: getattr(found, o.name) for o in OPTIONS if found.is_given(o.name)}
     return {name: value for name, value in given.items() if name not in FILES}
 

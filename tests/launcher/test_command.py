@@ -37,7 +37,7 @@ def test_the_help_has_examples_then_our_options_on_two_screens_and_is_quick(spaw
     ours, _, torchruns = rest.partition("All of torchrun's options")
     assert examples.count("  everstep run ") == 2
     usual = [option for option in OPTIONS if option.has_effect and not option.is_rare]
-    flags = [option.flag for option in usual if option.of == "everstep"]
+    flags = [option.flag for option in usual if option.tool == "everstep"]
     assert re.findall(r"^  (--[\w-]+)", ours, flags=re.MULTILINE) == flags
     assert ours.count("Default:") == len(flags)
     assert "--nproc-per-node" in torchruns.splitlines()[0]

@@ -37,7 +37,11 @@ def test_the_same_can_be_said_on_the_command_line_and_in_a_file(tmp_path: Path) 
         "--ft-safety-factor 4 --ft-param-max_no_progress_cycles 5 x.py"
     )
     assert from_file.monitor == from_line.monitor
-    assert from_file.said.ft_max_no_progress_cycles == from_line.said.ft_max_no_progress_cycles == 5
+    assert (
+        from_file.options.ft_max_no_progress_cycles
+        == from_line.options.ft_max_no_progress_cycles
+        == 5
+    )
     assert from_file.monitor.hang.initial_s == 600.0
     assert from_file.monitor.termination_signal == signal.SIGTERM
     limits = from_file.monitor.hang.limits
@@ -60,7 +64,7 @@ def test_the_command_line_wins_over_ft_cfg_path_and_that_over_config(tmp_path: P
     )
     found = settings(f"--config {config} --ft-cfg-path {ft} --ft-safety-factor 1.5 x.py")
     hang = found.monitor.hang
-    assert (hang.limits.safety_factor, hang.stopped_s, found.said.ft_max_no_progress_cycles) == (
+    assert (hang.limits.safety_factor, hang.stopped_s, found.options.ft_max_no_progress_cycles) == (
         1.5,
         22.0,
         4,
@@ -174,8 +178,8 @@ def test_every_flag_of_ft_launcher_has_a_fate() -> None:
 
 def test_how_long_workers_may_take_to_stop_is_said_as_ft_launcher_says_it() -> None:
     found = settings("--workers-stop-timeout 12.5 --term_timeout=600 x.py")
-    assert (found.shutdown_timeout_s, found.said.term_timeout) == (12.5, 600.0)
+    assert (found.shutdown_timeout_s, found.options.term_timeout) == (12.5, 600.0)
     assert settings("--workers-stop-timeout 12.5 --shutdown-timeout 7 x.py").shutdown_timeout_s == 7
-    assert (settings().shutdown_timeout_s, settings().said.term_timeout) == (30, None)
+    assert (settings().shutdown_timeout_s, settings().options.term_timeout) == (30, None)
     with pytest.raises(ConfigError, match="--term-timeout='-1' must be a number of seconds"):
         settings("--term-timeout -1 x.py")

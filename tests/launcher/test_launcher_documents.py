@@ -156,7 +156,7 @@ def test_each_job_of_the_set_is_a_replica_group(manifests: dict[str, dict[str, A
     )
     assert (found.replica_groups, found.replica_groups_total) == (("2",), 4)
     assert found.node.min_nodes == found.node.max_nodes == job["completions"] == job["parallelism"]
-    assert (found.node.local_world_size, found.meeting.lighthouse, found.said.local_addr) == (
+    assert (found.node.local_world_size, found.meeting.lighthouse, found.options.local_addr) == (
         8,
         f"http://{address}",
         "10.1.2.3",
@@ -186,7 +186,7 @@ def test_the_command_lines_of_a_document_are_understood(path: Path) -> None:
         exported = dict(re.findall(r"(EVERSTEP_LIGHTHOUSE)=(\S+)", block))
         environ = exported | {"EVERSTEP_TOKEN": "a token of a job"}
         for words in commands(block, "run"):
-            assert typed(words, environ, devices=8).said.script.endswith(".py")
+            assert typed(words, environ, devices=8).options.script.endswith(".py")
 
 
 def test_the_configuration_file_of_the_document_is_one(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ ALONE = (None, True, False, "127.0.0.1", 0)
 
 def test_a_bare_script_runs_alone_on_this_machine_as_under_torchrun() -> None:
     found = settings("train.py --lr 1")
-    assert (found.run_as, found.said.script, found.said.script_args) == (
+    assert (found.run_as, found.options.script, found.options.script_args) == (
         RunAs.SCRIPT,
         "train.py",
         ("--lr", "1"),
@@ -50,7 +50,7 @@ def test_a_bare_script_runs_alone_on_this_machine_as_under_torchrun() -> None:
         30,
         "here_7",
     )
-    assert found.said.signals_to_handle == (
+    assert found.options.signals_to_handle == (
         signal.SIGTERM,
         signal.SIGINT,
         signal.SIGHUP,
@@ -335,10 +335,10 @@ def test_streams_are_said_for_all_or_for_each_local_rank() -> None:
     found = settings(
         "--nproc-per-node 3 -r 3 -t 0:1,2:2,12:3 --local-ranks-filter 0,2 --log-dir /logs x.py"
     )
-    assert [found.said.redirects[rank] for rank in range(3)] == [3, 3, 3]
-    assert [found.said.tee[rank] for rank in range(3)] == [1, 0, 2]
-    assert (found.said.local_ranks_filter, found.log_dir) == (frozenset({0, 2}), Path("/logs"))
-    assert settings("--duplicate-stdout-filters a,,b,c x.py").said.duplicate_stdout_filters == (
+    assert [found.options.redirects[rank] for rank in range(3)] == [3, 3, 3]
+    assert [found.options.tee[rank] for rank in range(3)] == [1, 0, 2]
+    assert (found.options.local_ranks_filter, found.log_dir) == (frozenset({0, 2}), Path("/logs"))
+    assert settings("--duplicate-stdout-filters a,,b,c x.py").options.duplicate_stdout_filters == (
         "a,b",
         "c",
     )
@@ -346,7 +346,7 @@ def test_streams_are_said_for_all_or_for_each_local_rank() -> None:
 
 def test_how_long_and_by_which_signals_workers_are_ended() -> None:
     found = settings("--signals-to-handle SIGUSR1,SIGTERM --shutdown-timeout 5 x.py")
-    assert (found.said.signals_to_handle, found.shutdown_timeout_s) == (
+    assert (found.options.signals_to_handle, found.shutdown_timeout_s) == (
         (signal.SIGUSR1, signal.SIGTERM),
         5,
     )

@@ -10,7 +10,7 @@ from everstep.launcher.option_table import BY_NAME, OPTIONS, Option
 from everstep.settings.torch_version import release_of
 from tests.launcher.typed import values
 
-ALL_TORCHRUN_OPTIONS = tuple(option for option in OPTIONS if option.of == "torchrun")
+ALL_TORCHRUN_OPTIONS = tuple(option for option in OPTIONS if option.tool == "torchrun")
 # An older torch lacks these options.
 SINCE = {
     "log_line_prefix_template": (2, 14),
@@ -46,7 +46,7 @@ def test_an_option_has_their_names_default_choices_and_type(
     action = theirs[mine.name]
     assert list(mine.flags) == list(action.option_strings)
     assert _read(mine, mine.default) == _read(mine, action.default)
-    assert not action.choices or mine.kind.said == f"one of {', '.join(action.choices)}"
+    assert not action.choices or mine.kind.expected == f"one of {', '.join(action.choices)}"
     assert (action.nargs == 0) == mine.is_switch
 
 

@@ -22,11 +22,11 @@ def test_each_layer_wins_over_the_next(tmp_path: Path) -> None:
     found = values(
         f"--config {path} --role line x.py", {"PET_NNODES": "3", "PET_ROLE": "environment"}
     )
-    assert found.said("role") == ("line", "command line")
-    assert found.said("nnodes") == ("3", "PET_NNODES")
-    assert found.said("max_restarts") == ("9", path)
-    assert found.said("nproc_per_node") == ("2", path)
-    assert found.said("rdzv_backend") == ("static", "default")
+    assert found.raw("role") == ("line", "command line")
+    assert found.raw("nnodes") == ("3", "PET_NNODES")
+    assert found.raw("max_restarts") == ("9", path)
+    assert found.raw("nproc_per_node") == ("2", path)
+    assert found.raw("rdzv_backend") == ("static", "default")
 
 
 def test_a_file_is_read_as_it_is_written(tmp_path: Path) -> None:

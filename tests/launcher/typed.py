@@ -4,14 +4,14 @@ import shlex
 from collections.abc import Mapping
 
 from everstep.launcher.machine import Machine
-from everstep.launcher.options import Values, read
+from everstep.launcher.options import ParsedOptions, read
 from everstep.launcher.settings import JobSettings, job_settings
 
 HERE = ("localhost", "127.0.0.1", "::1", "here", "10.0.0.1")
 TOKEN = {"EVERSTEP_TOKEN": "a token of a job"}
 
 
-def values(line: str = "x.py", environ: Mapping[str, str] | None = None) -> Values:
+def values(line: str = "x.py", environ: Mapping[str, str] | None = None) -> ParsedOptions:
     return read(shlex.split(line), environ or {})
 
 

@@ -126,7 +126,7 @@ def _has_default(text: str) -> bool:
     (option,) = [option for option in (*OPTIONS, *FORMER_OPTIONS) if option.name == name]
     if option.default is None:
         return False
-    return option.kind.of(option.default, name) == option.kind.of(default, name)
+    return option.kind.parse(option.default, name) == option.kind.parse(default, name)
 
 
 def _reads_variable(name: str) -> bool:

@@ -249,8 +249,8 @@ rank_section_timeouts = {{step = 30}}
 def test_a_toml_file_with_all_its_tables_reaches_the_settings(tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text(TOML.format(script=__file__))
     settings = settings_of(["--config", str(tmp_path / "job.toml")], {})
-    assert (settings.said.max_restarts, settings.said.script_args) == (2, ("--lr", "3e-4"))
-    assert settings.said.rdzv_conf == {"join_timeout": "300"}
+    assert (settings.options.max_restarts, settings.options.script_args) == (2, ("--lr", "3e-4"))
+    assert settings.options.rdzv_conf == {"join_timeout": "300"}
     assert (settings.monitor.kill_after_s, settings.monitor.hang.soft_share) == (5.0, 0.4)
     assert settings.monitor.hang.limits.given == {"step": 30.0}
 

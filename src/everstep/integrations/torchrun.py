@@ -114,12 +114,12 @@ class EverstepRendezvousHandler(RendezvousHandler):
             node_id=f"{host}_{os.getpid()}_{next(_handler_numbers)}",
             nonce=secrets.token_hex(8),
             nodes=(params.min_nodes, params.max_nodes),
-            number=scheduled(environ),
+            placement=scheduled(environ),
         )
         # The workers use the agents' store too, unless torch's own variable switches that off.
         self._shares_store = environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "0") != "1"
         # Parse `--local-addr` as a host, if it is given.
-        self._local_addr = params.local_addr and addresses.HOST.of(
+        self._local_addr = params.local_addr and addresses.HOST.parse(
             params.local_addr, "--local-addr"
         )
         self._client = NodeClient(self.target, self.conf.group, self.spec)

@@ -4,18 +4,12 @@ The state machine in core/restarts/restart_policy.py decides, and this file carr
 in order. One loop on the calling thread feeds the machine with events from a queue. They come from
 the threads that watch workers, from the threads that wait for rendezvous rounds, and from signals.
 
-A *replica group* is the set of workers that hold one copy of the model. The *lighthouse* is the
-server that coordinates the job. Each replica group of this node has its own *link* (connection) to
-the lighthouse. The workers keep running while the lighthouse is down, and the links reconnect by
-themselves. To *drain* a node is to stop its workers gracefully, without restarting them. An
-*incident* is a message about a failure, which the lighthouse sends to every node for its log.
+Each replica group of this node has its own link to the lighthouse, the server that coordinates the
+job. The workers keep running while the lighthouse is down, and the links reconnect by themselves.
 
 A *plain world* is a job without replica groups, as under torchrun. It is handled as one group with
-an empty name. A world is *regrouped* when its script asks for replica groups: the workers are
+an empty name. If its script asks for replica groups, the world is *regrouped*: the workers are
 stopped, and started again as groups (automatic_groups.py).
-
-`settings.said` holds the parsed options of `everstep run`. `settings.meeting` says where the
-lighthouse and the workers' TCPStore are, and whether this node hosts them.
 """
 
 import collections
@@ -42,23 +36,23 @@ from everstep.core.restarts.restart_events import (
     CODE_OK,
     Closed,
     CloseGroup,
-    DrainAsked,
-    EndAsked,
+    DrainRequested,
+    EndRequested,
     Exit,
     GroupEnded,
     JobFinished,
     JobGoesOn,
     JoinNext,
     Report,
+    ReportFailure,
+    ReportHealth,
     RestartAction,
-    RestartAsked,
+    RestartRequested,
     ReviveGroup,
     RoundOver,
     StartWorkers,
     Stop,
     StopWorkers,
-    TellFailure,
-    TellHealth,
     WorkerGone,
     closing_reason,
 )
@@ -75,19 +69,19 @@ from everstep.launcher.embedded import (
     with_token,
 )
 from everstep.launcher.failover import Access, access_to_lighthouse
-from everstep.launcher.failover_news import say_which_node_is_needed
+from everstep.launcher.failover_news import log_which_node_is_needed
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
 from everstep.launcher.health_verdict import NodeHealth
 from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
-from everstep.launcher.node_health import quick
+from everstep.launcher.node_health import quick_checks
 from everstep.launcher.notifier import Notifier
 from everstep.launcher.option_table import OPTIONS
 from everstep.launcher.report import (
     CODE_USAGE,
     Failure,
+    copy_error_file,
     failure_table,
     first_failure,
-    hand_on_error_file,
     last_words,
 )
 from everstep.launcher.settings import JobSettings, RunAs
@@ -95,7 +89,7 @@ from everstep.launcher.start_checks import check_start
 from everstep.launcher.starter import Standbys, Starter
 from everstep.launcher.store_host import StoreHost
 from everstep.launcher.worker_logs import make_log_folder
-from everstep.launcher.worker_variables import common_environment, shares_store
+from everstep.launcher.worker_variables import agent_hosts_store, common_environment
 from everstep.launcher.workers import GroupWorkers
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
@@ -106,8 +100,10 @@ from everstep.monitor.reader import Monitor
 
 # The timeout of the loop's wait for an event. Without a timeout, a signal that arrives just before
 # the wait begins would go unhandled until the next event.
-WAIT_S = 1.0
+EVENT_TIMEOUT_S = 1.0
 STANDBYS_MAX = 8
+# A shell gives a program that a signal has ended this exit code, plus the signal's number.
+SIGNAL_CODE_BASE = 128
 # The number of recent incidents that are remembered, so that each is logged only once.
 INCIDENTS_MAX = 1024
 # This is the name of the only group of a plain world.
@@ -121,11 +117,11 @@ _Event = Event | Failure | Incident | Order
 def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     """Run this node's share of the job to its end, and return the exit code.
 
-    If this is the main thread, signals drain the node. `budget` sets the pace of restarts, and
-    `settings` sets their maximum number. Raises ConfigError.
+    If this is the main thread, a signal drains the node: its workers leave, and are not restarted.
+    `budget` sets the pace of restarts, and `settings` their maximum number. Raises ConfigError.
     """
     if settings.run_as is RunAs.SCRIPT:
-        _check_script(settings.said.script)
+        _check_script(settings.options.script)
     check_start(settings)
     settings = with_token(settings)
     with (
@@ -135,14 +131,12 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             settings, _link_target(settings, access.url), hosted=lambda: access.hosted
         ).running() as notifier,
     ):
-        # `access.hosted` is the lighthouse that runs in this agent, or may do so after a failover.
-        # It is None if there is no such lighthouse.
         lighthouse = access.url
         settings = dataclasses.replace(settings, meeting=access.meeting)
         why = "--replica-groups auto"
         if not settings.has_automatic_groups:
             if settings.replica_groups:
-                say_which_node_is_needed(settings)
+                log_which_node_is_needed(settings)
             if settings.replica_groups and access.hosted is not None:
                 with automatic_groups.leaving_on_signals(settings):
                     lighthouse = url_for_named_groups(settings, lighthouse, access.hosted)
@@ -153,15 +147,15 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             why = f"this script trains copies of one model, so its workers start again with {why}"
         log.info("%s: %s", why, automatic_groups.described(settings))
         if automatic_groups.has_several_nodes(settings):
-            say_which_node_is_needed(settings)
+            log_which_node_is_needed(settings)
             access.regroup()
             notifier.follow(_link_target(settings, access.url))
             code = _run_as_group(settings, budget, access, notifier)
             if code == CODE_OK and access.hosted is not None:
                 wait_for_other_nodes(access.hosted)
         else:
-            of_workers = automatic_groups.groups_of_workers(settings)
-            code = _run_agent(of_workers, budget, lighthouse, notifier)
+            worker_groups = automatic_groups.groups_of_workers(settings)
+            code = _run_agent(worker_groups, budget, lighthouse, notifier)
         assert code is not None, "only a world is regrouped"
         return code
 
@@ -184,9 +178,9 @@ def _run_as_group(
             return CODE_OK
         log.info("this node is replica group %d; the job has %d", seat.number, seat.groups)
         if access.hosted is not None:
-            lighthouse = url_for_workers(lighthouse, access.hosted, world.said.local_addr)
-        of_node = automatic_groups.group_of_node(world, seat)
-        code = _run_agent(of_node, budget, lighthouse, notifier, seats)
+            lighthouse = url_for_workers(lighthouse, access.hosted, world.options.local_addr)
+        node_group = automatic_groups.group_of_node(world, seat)
+        code = _run_agent(node_group, budget, lighthouse, notifier, seats)
         access.is_complete = seats.closed is not None and not seats.closed.is_stopped
         return code
 
@@ -204,7 +198,7 @@ def _run_agent(
         folder = stack.enter_context(
             tempfile.TemporaryDirectory(prefix="everstep-agent-", ignore_cleanup_errors=True)
         )
-        starter = stack.enter_context(contextlib.closing(_starter(settings)))
+        starter = stack.enter_context(contextlib.closing(_make_starter(settings)))
         monitor = stack.enter_context(Monitor(settings.monitor))
         agent = Agent(settings, budget, lighthouse, starter, monitor, Path(folder), notifier, seats)
         with agent.signals():
@@ -232,18 +226,18 @@ def _check_script(path: str) -> None:
         )
 
 
-def _starter(settings: JobSettings) -> Starter:
+def _make_starter(settings: JobSettings) -> Starter:
     """Return the Starter, with up to one standby (a preloaded interpreter) for each worker."""
-    workers = settings.node.local_world_size * max(1, len(settings.replica_groups))
+    workers = settings.workers_on_node
     preload = ["torch"]
     if settings.replica_groups:
         # Workers of replica groups need these slow imports. Every optimizer imports torch._dynamo.
         preload += ["everstep.train.manager", "torch._dynamo"]
     is_script = settings.run_as is RunAs.SCRIPT
-    search_path = str(Path(settings.said.script).resolve().parent) if is_script else os.getcwd()
+    search_path = str(Path(settings.options.script).resolve().parent) if is_script else os.getcwd()
     standbys = Standbys(
         count=min(STANDBYS_MAX, workers) if settings.use_standbys else 0,
-        preload=(*preload, *settings.said.preload),
+        preload=(*preload, *settings.options.preload),
         search_path=search_path,
     )
     return Starter(settings.python, standbys)
@@ -280,39 +274,37 @@ class Agent:
         self.monitor = monitor
         self.scratch = scratch
         self.log_folder = make_log_folder(settings, scratch)
-        numa = settings.said.numa_binding
-        # For each GPU of this node, these are the CPUs that its worker is bound to.
-        self.cpus = cpus_near_gpus(numa, settings.environment) if numa else ()
+        numa = settings.options.numa_binding
+        self.cpus_by_gpu = cpus_near_gpus(numa, settings.environment) if numa else ()
         self._budget = dataclasses.replace(
             budget or BudgetPolicy(),
             max_restarts=settings.node.max_restarts,
             is_automatic=settings.has_automatic_restarts,
-            no_progress_max=settings.said.ft_max_no_progress_cycles,
+            no_progress_max=settings.options.ft_max_no_progress_cycles,
         )
         self._queue: queue.SimpleQueue[_Event] = queue.SimpleQueue()
         self._target = _link_target(settings, lighthouse)
         devices = cuda_devices(settings.environment) if torch_accelerator() == "cuda" else ()
         self.health = NodeHealth(
-            settings.said.health_check or "",
+            settings.options.health_check or "",
             settings.node.failures_max,
             {**settings.environment, "EVERSTEP_LIGHTHOUSE": lighthouse},
-            functools.partial(quick, devices, self._target),
-            self._on_ill,
+            functools.partial(quick_checks, devices, self._target),
+            self._on_health_fault,
             is_alone=settings.meeting.is_alone,
         )
         self._workers: dict[str, GroupWorkers] = {}
         self.stores = StoreHost(settings.environment, self._on_store_end)
         # The failures of each group since its latest start on this node.
         self._failures: dict[str, list[Failure]] = {}
-        # Maps each reason for ending to the groups that have ended for that reason.
-        self._ended_for: dict[str, list[str]] = {}
-        # These keys of `_ended_for` only repeat why another node or group has ended.
-        self._reasons_of_others: set[str] = set()
-        # A *notice* is a signal that announces a shutdown in advance (`sbatch --signal=USR1@120`).
-        # Only replica groups can make use of a notice, since they leave at a step boundary.
-        self._notices = (signal.SIGUSR1,) if settings.replica_groups else ()
-        # The signals received so far. Notices are not listed, but do set `_was_signalled`.
-        self._signals: list[int] = []
+        self._ended_groups_by_reason: dict[str, list[str]] = {}
+        # These keys of `_ended_groups_by_reason` only repeat why another node or group has ended.
+        self._secondhand_reasons: set[str] = set()
+        # These signals announce a shutdown in advance (`sbatch --signal=USR1@120`). Only replica
+        # groups can make use of such a notice, since they leave at a step boundary.
+        self._notice_signals = (signal.SIGUSR1,) if settings.replica_groups else ()
+        # An advance notice is not listed here, but does set `_was_signalled`.
+        self._received_signals: list[int] = []
         self._was_signalled = False
         self._logged_incidents: collections.deque[Incident] = collections.deque(
             maxlen=INCIDENTS_MAX
@@ -322,14 +314,12 @@ class Agent:
         self._logged_failure = ""
         self._has_warned_of_manager = False
         # The groups in which a script closed its es.Manager without an error, and exited cleanly.
-        # The dict is used as a set.
-        self._done: dict[str, None] = {}
+        self._groups_done: set[str] = set()
         # These groups have ended with their training complete.
-        self._finished: list[str] = []
-        self._code: int | None = None
+        self._groups_finished: list[str] = []
+        self._exit_code: int | None = None
         self._is_regrouped = False
-        # True if the job was finished or stopped while this node was still starting.
-        self._is_too_late = False
+        self._job_ended_during_start = False
         # The exceptions before a worker's first step that were reported in full already.
         self._reported_causes: set[str] = set()
 
@@ -339,7 +329,7 @@ class Agent:
         """Return the exit code, or None if the workers must be restarted as replica groups."""
         self._start()
         try:
-            while self._code is None:
+            while self._exit_code is None:
                 event = self._next_event()
                 now = time.monotonic()
                 self._poll_groups()
@@ -353,43 +343,44 @@ class Agent:
                 elif isinstance(event, Incident):
                     self._on_incident(event)
                 elif isinstance(event, Order):
-                    self._obey(event, now)
+                    self._carry_out(event, now)
                 elif event is None:
                     self._perform(self._machine.tick(now))
                 else:
                     self._perform(self._machine.receive(event, now))
         finally:
-            self._end()
+            self._shut_down()
         if self._is_regrouped:
             return CODE_DRAINED if self._was_signalled else None
-        return self._conclude(self._code)
+        return self._conclude(self._exit_code)
 
     def _conclude(self, code: int) -> int:
         """Print how the job went. Return the exit code, given the state machine's `code`."""
         has_stepped = any(workers.steps.has_stepped for workers in self._workers.values())
-        may_have_trained = has_stepped or (self._workers and self.settings.said.no_step_watch)
+        may_have_trained = has_stepped or (self._workers and self.settings.options.no_step_watch)
         if code not in (CODE_OK, CODE_DRAINED):
-            self._report()
-        elif code == CODE_OK and may_have_trained and not self._is_too_late:
+            self._print_failures()
+        elif code == CODE_OK and may_have_trained and not self._job_ended_during_start:
             self._warn_if_no_manager()
         if last_line := agent_notes.last_line(self.scratch):
             sys.stderr.write(f"everstep: {last_line}\n")
         if unsaved := agent_notes.unsaved(self.scratch):
             sys.stderr.write(f"everstep: {unsaved}\n")
         saved_step = agent_notes.saved_step(self.scratch)
-        if saved_step is not None and not self._done and code in (CODE_OK, CODE_DRAINED):
+        if saved_step is not None and not self._groups_done and code in (CODE_OK, CODE_DRAINED):
             sys.stderr.write(
                 f"everstep: saved step {saved_step}; the same command goes on from there\n"
             )
-        if len(self._signals) > 1:
-            # The second signal has killed the workers. Return the code that a shell gives to a
-            # program that a signal has ended.
-            return 128 + self._signals[-1]
+        if self._has_second_signal:
+            # That signal has killed the workers.
+            return SIGNAL_CODE_BASE + self._received_signals[-1]
         # One group may have failed for good while another has completed the training. The job then
         # counts as a success, since a user who allows restarts expects failures.
-        if self._finished and code == CODE_DO_NOT_RESTART:
+        if self._groups_finished and code == CODE_DO_NOT_RESTART:
             code = CODE_OK
-        return ExitCode.USER_CODE if unsaved and code == CODE_OK else code
+        if unsaved and code == CODE_OK:
+            return ExitCode.USER_CODE
+        return code
 
     def _start(self) -> None:
         settings = self.settings
@@ -404,7 +395,7 @@ class Agent:
             policy=settings.restart_policy,
             budget=self._budget,
             shutdown_timeout_s=settings.shutdown_timeout_s,
-            drain_timeout_s=settings.said.term_timeout,
+            drain_timeout_s=settings.options.term_timeout,
         )
         self._machine = RestartMachine(config)
         self._rendezvous = {group: self._make_rendezvous(group) for group in groups}
@@ -425,12 +416,12 @@ class Agent:
         group = self.settings.replica_groups[0]
         if (closed := self._seats.closed) is not None:
             self._perform(self._machine.receive(JobFinished(), time.monotonic()))
-            if not self._is_too_late and not self._has_manager():
+            if not self._job_ended_during_start and not self._has_manager():
                 # Stop the workers. They are still loading, and would begin a new job otherwise.
-                self._is_too_late = True
+                self._job_ended_during_start = True
                 if closed.is_stopped:
                     # The operator's order misses a group whose link was not open yet.
-                    self._queue.put(EndAsked(group, closed.reason))
+                    self._queue.put(EndRequested(group, closed.reason))
                 else:
                     why = "the other nodes have finished the job while this one was starting"
                     log.info("%s", why)
@@ -443,7 +434,7 @@ class Agent:
     def _is_world_regrouped(self) -> bool:
         return WORLD in self._rendezvous and self._rendezvous[WORLD].is_regrouped
 
-    def _on_ill(self, why: str) -> None:
+    def _on_health_fault(self, why: str) -> None:
         """Exclude this node because a health check found a fault. The check's thread calls this."""
         if self.settings.meeting.is_alone:
             # No other machine could take this one's place.
@@ -489,14 +480,14 @@ class Agent:
             )
 
     def _next_event(self) -> _Event | None:
-        """Wait for an event. Return None at the state machine's next deadline, or after WAIT_S."""
+        """Wait for an event. Return None at the machine's next deadline, or after the timeout."""
         deadline = self._machine.next_deadline()
-        timeout_s = WAIT_S if deadline is None else max(0.0, deadline - time.monotonic())
+        timeout_s = EVENT_TIMEOUT_S if deadline is None else max(0.0, deadline - time.monotonic())
         with contextlib.suppress(queue.Empty):
-            return self._queue.get(timeout=min(timeout_s, WAIT_S))
+            return self._queue.get(timeout=min(timeout_s, EVENT_TIMEOUT_S))
         return None
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         """End all that this agent has started: its workers, its links and its stores."""
         for workers in self._workers.values():
             workers.stop(Stop.KILL)
@@ -512,7 +503,7 @@ class Agent:
         if failure is not None:
             self._queue.put(failure)
         if gone.is_clean and gone.is_done:
-            self._done[gone.group] = None
+            self._groups_done.add(gone.group)
         self._queue.put(gone)
 
     def on_request(self, action: WorkloadAction, why: str) -> None:
@@ -522,8 +513,8 @@ class Agent:
                 for rendezvous in self._rendezvous.values():
                     rendezvous.report(ExcludeNode(why))
                 # This warns once for the whole node, and so uses only the last group's link.
-                log.warning("%s", rendezvous.left_out(why))
-                self._queue.put(DrainAsked(why))
+                log.warning("%s", rendezvous.exclusion_message(why))
+                self._queue.put(DrainRequested(why))
             case WorkloadAction.ShutdownWorkload:
                 reason = closing_reason(CODE_DO_NOT_RESTART, why)
                 for rendezvous in self._rendezvous.values():
@@ -537,13 +528,17 @@ class Agent:
             return
         # `nohup` ignores SIGHUP so that training outlives the terminal. It must stay ignored.
         ignored = {signal.SIGHUP} if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else set()
-        handled = {*self.settings.said.signals_to_handle, *self._notices} - ignored
-        before = {number: signal.signal(number, self._on_signal) for number in handled}
+        handled = {*self.settings.options.signals_to_handle, *self._notice_signals} - ignored
+        previous_handlers = {number: signal.signal(number, self._on_signal) for number in handled}
         try:
             yield
         finally:
-            for number, handler in before.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
+
+    @property
+    def _has_second_signal(self) -> bool:
+        return len(self._received_signals) > 1
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
         """Drain this node at the first signal, and kill its workers at the second."""
@@ -553,11 +548,11 @@ class Agent:
             # When a terminal closes, the kernel sends one SIGHUP and the shell another. The second
             # must not kill workers that are still saving.
             return
-        if number not in self._notices:
-            self._signals.append(number)
+        if number not in self._notice_signals:
+            self._received_signals.append(number)
         # A notice and the SIGTERM that follows it count as one signal, which kills no worker.
-        if is_first or len(self._signals) > 1:
-            self._queue.put(DrainAsked(signal.Signals(number).name))
+        if is_first or self._has_second_signal:
+            self._queue.put(DrainRequested(signal.Signals(number).name))
 
     # ---- actions
 
@@ -573,22 +568,22 @@ class Agent:
                     self._start_workers(action)
                 case StopWorkers(group, _, how):
                     self._stop_workers(group, how)
-                case TellHealth(group, health):
+                case ReportHealth(group, health):
                     self._rendezvous[group].stand(health)
                 case CloseGroup(group, reason, exit_code):
                     self._rendezvous[group].close_soon(reason, exit_code)
                 case GroupEnded(group, code, why, is_closed_by_others):
                     if is_closed_by_others:
-                        self._reasons_of_others.add(why)
-                    self._group_ended(group, code, why)
+                        self._secondhand_reasons.add(why)
+                    self._on_group_ended(group, code, why)
                 case Exit(code):
-                    self._code = code
-                case TellFailure():
-                    self._tell_failure(action)
+                    self._exit_code = code
+                case ReportFailure():
+                    self._report_failure(action)
                 case Report():
                     _log_report(action)
 
-    def _obey(self, order: Order, now: float) -> None:
+    def _carry_out(self, order: Order, now: float) -> None:
         """Carry out an operator's order, which the lighthouse has passed on."""
         # The lighthouse may know a plain world by the name that `--rdzv-conf group` gives it.
         group = order.group if self.settings.replica_groups else WORLD
@@ -599,20 +594,20 @@ class Agent:
             case OrderKind.END_HUNG if workers is not None:
                 workers.steps.end_hung()
             case OrderKind.RESTART:
-                restart = RestartAsked(group, order.why, order.within_s)
+                restart = RestartRequested(group, order.why, order.within_s)
                 self._perform(self._machine.receive(restart, now))
             case OrderKind.END | OrderKind.LET_END:
-                is_by_themselves = order.kind is OrderKind.LET_END
-                end = EndAsked(group, order.why, order.within_s, is_by_themselves)
+                workers_leave_unsignalled = order.kind is OrderKind.LET_END
+                end = EndRequested(group, order.why, order.within_s, workers_leave_unsignalled)
                 self._perform(self._machine.receive(end, now))
 
     def _revive(self, group: str) -> None:
         """Reconnect a group that had ended on this node, and forget why it had ended."""
-        self._ended_for = {
-            why: others
-            for why, groups in self._ended_for.items()
-            if (others := [other for other in groups if other != group])
-        }
+        remaining: dict[str, list[str]] = {}
+        for why, groups in self._ended_groups_by_reason.items():
+            if others := [other for other in groups if other != group]:
+                remaining[why] = others
+        self._ended_groups_by_reason = remaining
         revived = self._make_rendezvous(group)
         self._rendezvous = {**self._rendezvous, group: revived}
         revived.start()
@@ -620,21 +615,23 @@ class Agent:
     def _stop_workers(self, group: str, how: Stop) -> None:
         # In a plain world without an es.Manager, workers get the signal that the agent received, as
         # under torchrun. All others get SIGTERM, at which a Manager leaves at a step boundary.
-        passes_signal_on = bool(self._signals) and group == WORLD and not self._has_manager()
-        number = self._signals[0] if passes_signal_on else signal.SIGTERM
+        passes_signal_on = (
+            bool(self._received_signals) and group == WORLD and not self._has_manager()
+        )
+        number = self._received_signals[0] if passes_signal_on else signal.SIGTERM
         # Workers that are being restarted as replica groups have trained nothing, and only wait to
         # be killed.
         if self._is_regrouped:
             how = Stop.KILL
         self._workers[group].stop(how, number)
 
-    def _tell_failure(self, failure: TellFailure) -> None:
+    def _report_failure(self, failure: ReportFailure) -> None:
         """Report a failure to the lighthouse, which forwards it to every node for logging."""
         self.health.worker_failed(failure.why)
         who = f"group {failure.group}" if failure.group else "a worker"
-        known = self._failures.get(failure.group)
-        first = first_failure(known) if known else None
-        what = f"{who} died ({self._cause_to_tell(failure, first)})"
+        failures = self._failures.get(failure.group)
+        first = first_failure(failures) if failures else None
+        what = f"{who} died ({self._cause_to_report(failure, first)})"
         report = WorkersFailed(
             group=failure.group,
             what=what,
@@ -653,7 +650,7 @@ class Agent:
             # The report is kept for the next lighthouse. Until then only this log has it.
             log.info("%s", self._logged_failure)
 
-    def _cause_to_tell(self, failure: TellFailure, first: Failure | None) -> str:
+    def _cause_to_report(self, failure: ReportFailure, first: Failure | None) -> str:
         """Return why workers died. An exception before the first step is spelled out only once."""
         if not self.settings.has_automatic_restarts or not failure.is_before_first_step:
             return failure.why
@@ -664,7 +661,10 @@ class Agent:
         return failure.why if is_new else "of the same exception"
 
     def _on_incident(self, incident: Incident) -> None:
-        """Log an incident of the job and act on it. Ignore the copies from other groups' links."""
+        """Log a failure that the lighthouse announces to every node, and act on it.
+
+        The link of each group on this node delivers a copy. Only the first one counts.
+        """
         if incident in self._logged_incidents:
             return
         self._logged_incidents.append(incident)
@@ -686,26 +686,26 @@ class Agent:
         self._workers[group] = GroupWorkers(self, rendezvous, start, rendezvous.round)
         self._workers[group].steps.on_training = self._warn_if_no_manager
         self._workers[group].start()
-        # The node of rank 0 hosts the workers' store in a separate process. `pid` is 0 if that
-        # process no longer runs.
-        if rendezvous.round.rank == 0 and shares_store(self.settings) and not self.stores.pid:
+        # The node of rank 0 hosts the workers' store in a separate process.
+        hosts_store = rendezvous.round.rank == 0 and agent_hosts_store(self.settings)
+        if hosts_store and not self.stores.pid:
             self._queue.put(RoundOver(group, "the workers' store ended before they began"))
 
-    def _group_ended(self, group: str, code: int, why: str) -> None:
+    def _on_group_ended(self, group: str, code: int, why: str) -> None:
         if group in self._workers:
             self._workers[group].logs.finish()
         if why:
-            self._ended_for.setdefault(why, []).append(group)
-        elif code == 0 and group in self._done:
-            self._finished.append(group)
+            self._ended_groups_by_reason.setdefault(why, []).append(group)
+        elif code == CODE_OK and group in self._groups_done:
+            self._groups_finished.append(group)
             self._queue.put(JobFinished())
             if self._seats is not None:
                 self._seats.close("the training is complete")
         # Only a drain that no signal caused is logged at INFO. Failures appear in the final report,
         # and whoever sent a signal already knows of the drain.
-        is_news = code == CODE_DRAINED and not self._was_signalled
+        is_unexpected_drain = code == CODE_DRAINED and not self._was_signalled
         log.log(
-            logging.INFO if is_news else logging.DEBUG,
+            logging.INFO if is_unexpected_drain else logging.DEBUG,
             "ended group=%r code=%d why=%r",
             group,
             code,
@@ -717,36 +717,38 @@ class Agent:
         self._rendezvous[group].leave(why)
         self.stores.close(group)
 
-    def _report(self) -> None:
+    def _print_failures(self) -> None:
         """Print why the job has failed: the table of failed workers, and why each group ended."""
         failures = [failure for group in self._failures.values() for failure in group]
         if failures:
-            sys.stderr.write("\n" + failure_table(self.settings.said.script, failures) + "\n")
-            hand_on_error_file(
+            sys.stderr.write("\n" + failure_table(self.settings.options.script, failures) + "\n")
+            copy_error_file(
                 first_failure(failures),
                 self.settings.environment.get("TORCHELASTIC_ERROR_FILE", ""),
             )
         # Omit reasons that repeat why another node or group has ended, unless nothing else is left.
-        causes = {
+        firsthand = {
             why: groups
-            for why, groups in self._ended_for.items()
-            if why not in self._reasons_of_others
+            for why, groups in self._ended_groups_by_reason.items()
+            if why not in self._secondhand_reasons
         }
-        for why, groups in (causes or self._ended_for).items():
-            who = "" if groups[0] == WORLD else f"{_named(groups)}: "
+        for why, groups in (firsthand or self._ended_groups_by_reason).items():
+            who = "" if groups[0] == WORLD else f"{_group_names(groups)}: "
             sys.stderr.write(f"everstep: {who}{why}\n")
-        if self._finished:
+        if self._groups_finished:
             sys.stderr.write(
-                f"everstep: {_named(self._finished)} finished: the training is complete\n"
+                f"everstep: {_group_names(self._groups_finished)} finished: the training is "
+                "complete\n"
             )
         if any(failure.status.code == CODE_USAGE for failure in failures):
             # The script may have refused options that were meant for `everstep run`.
-            ours = {option.flag for option in OPTIONS}
-            arguments = self.settings.said.script_args
-            flags = [word for word in arguments if word.partition("=")[0] in ours]
-            if flags:
+            our_flags = {option.flag for option in OPTIONS}
+            arguments = self.settings.options.script_args
+            misplaced_flags = [word for word in arguments if word.partition("=")[0] in our_flags]
+            if misplaced_flags:
                 sys.stderr.write(
-                    f"everstep: options of `everstep run` go before the script: {' '.join(flags)}\n"
+                    "everstep: options of `everstep run` go before the script: "
+                    f"{' '.join(misplaced_flags)}\n"
                 )
         sys.stderr.flush()
 
@@ -754,19 +756,21 @@ class Agent:
 
     def _make_rendezvous(self, group: str) -> GroupRendezvous:
         """Return a group's link, not yet started. Its callbacks use the group's latest workers."""
-        made = GroupRendezvous(self, group, self._target, self._queue.put)
+        rendezvous = GroupRendezvous(self, group, self._target, self._queue.put)
         # The lighthouse may have a worker killed that the job went on without (`on_fence`), ask for
         # the state of a worker's process (`vouch`), or ask for the latest output (`show_logs`).
-        made.on_fence = lambda worker: (
+        rendezvous.on_fence = lambda worker: (
             self._workers[group].fence(worker) if group in self._workers else None
         )
-        made.vouch = lambda worker: (
+        rendezvous.vouch = lambda worker: (
             self._workers[group].vouch(worker) if group in self._workers else ""
         )
-        made.show_logs = lambda: self._workers[group].log_ends() if group in self._workers else ""
-        made.on_incident = self._queue.put
-        made.on_order = self._queue.put
-        return made
+        rendezvous.show_logs = lambda: (
+            self._workers[group].log_ends() if group in self._workers else ""
+        )
+        rendezvous.on_incident = self._queue.put
+        rendezvous.on_order = self._queue.put
+        return rendezvous
 
     def _on_store_end(self, why: str) -> None:
         for group in self._rendezvous:
@@ -779,9 +783,9 @@ def _log_report(report: Report) -> None:
         f"{name} {value}" for name, value in report.fields.items() if value not in ("", False)
     ]
     line = f"{report.event}: {', '.join(fields)}" if fields else report.event
-    log.log(logging.DEBUG if report.is_told_by_others else logging.INFO, line)
+    log.log(logging.DEBUG if report.is_debug_only else logging.INFO, line)
 
 
-def _named(groups: list[str]) -> str:
+def _group_names(groups: list[str]) -> str:
     word = "groups" if len(groups) > 1 else "group"
     return f"{word} {', '.join(groups)}"

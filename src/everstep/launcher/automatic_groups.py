@@ -55,8 +55,7 @@ def _as_groups(
     world: JobSettings, groups: tuple[str, ...], *, ranks: int, total: int
 ) -> JobSettings:
     """Return the settings with which this node runs `groups`, out of `total` groups in the job."""
-    # `said` holds the parsed options of `everstep run`.
-    said = world.said
+    options = world.options
     # Each group lies within this node, so the settings for a rendezvous of several nodes are reset.
     node = msgspec.structs.replace(
         world.node,
@@ -67,17 +66,15 @@ def _as_groups(
         min_healthy=0,
         local_world_size=ranks,
     )
-    restarts_all = RestartPolicyName.ANY_FAILED.value in (
-        said.restart_policy,
-        said.ft_restart_policy,
-    )
+    given_policies = (options.restart_policy, options.ft_restart_policy)
+    restarts_all = RestartPolicyName.ANY_FAILED.value in given_policies
     return dataclasses.replace(
         world,
         node=node,
         replica_groups=groups,
-        replica_groups_total=said.num_replica_groups or total,
+        replica_groups_total=options.num_replica_groups or total,
         has_automatic_groups=True,
-        has_automatic_restarts=world.has_automatic_restarts or not said.is_given("max_restarts"),
+        has_automatic_restarts=world.has_automatic_restarts or not options.is_given("max_restarts"),
         restart_policy=RestartPolicyName.ANY_FAILED if restarts_all else RestartPolicyName.GROUP,
         meeting=dataclasses.replace(world.meeting, store=None),
     )
@@ -104,11 +101,11 @@ def leaving_on_signals(world: JobSettings) -> Iterator[None]:
         raise SystemExit(ExitCode.DRAINED)
 
     # SIGUSR1 announces a shutdown in advance, as with `sbatch --signal=USR1@120`.
-    numbers = {*world.said.signals_to_handle, signal.SIGUSR1}
-    heeded = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, leave) for number in heeded}
+    numbers = {*world.options.signals_to_handle, signal.SIGUSR1}
+    not_ignored = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
+    previous_handlers = {number: signal.signal(number, leave) for number in not_ignored}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

@@ -14,7 +14,7 @@ from everstep.settings.rendezvous_conf import check_key
 
 HELP_ALL = "--help-all"
 # This command takes the options of `everstep run` too, and so it uses the same parser.
-SHOW = "everstep config show"
+SHOW_COMMAND = "everstep config show"
 HELP_COLUMN = 26
 HELP_WIDTH_MIN = 60
 HELP_WIDTH_MAX = 110
@@ -24,6 +24,7 @@ Two replica groups on this machine; one trains on while the other restarts:
 On each of several machines, one group with all its GPUs:
   everstep run --lighthouse HOST:PORT --token-file token --replica-groups 1 \\
       --nproc-per-node gpu --max-restarts 10 train.py"""
+SHOW_INTRODUCTION = "--json prints one JSON object; with --origin it says where each value is from."
 TORCHRUN_IN_ONE_LINE = (
     "All of torchrun's options work: --nnodes, --nproc-per-node, --tee and the rest."
 )
@@ -46,7 +47,7 @@ def make_parser(prog: str = "everstep run", *, shows_all: bool = False) -> argpa
     """
     parser = _Parser(prog, shows_all)
     parser.add_argument("-h", "--help", HELP_ALL, action="help")
-    if prog == SHOW:
+    if prog == SHOW_COMMAND:
         parser.add_argument("--json", action="store_const", const="1")
         parser.add_argument("--origin", action="store_const", const="1")
     for option in (*OPTIONS, *FORMER_OPTIONS):
@@ -70,17 +71,14 @@ class _Parser(argparse.ArgumentParser):
         self._shows_all = shows_all
 
     def format_help(self) -> str:
-        parts = [self.format_usage().strip(), EXAMPLES]
-        if self.prog == SHOW:
-            parts[1] = (
-                "--json prints one JSON object; with --origin it says where each value is from."
-            )
-        parts.append(_section("Everstep's options", "everstep", self._shows_all))
+        introduction = SHOW_INTRODUCTION if self.prog == SHOW_COMMAND else EXAMPLES
+        parts = [self.format_usage().strip(), introduction]
+        parts.append(_section("Everstep's options", "everstep", in_full=self._shows_all))
         if self._shows_all:
-            parts.append(_section("torchrun's options", "torchrun", True))
-            parts.append(_section("Rank monitoring", "ft_launcher", True))
-            needless = ", ".join(option.flag for option in OPTIONS if not option.has_effect)
-            parts.append(_wrapped(f"Accepted without effect: {needless}"))
+            parts.append(_section("torchrun's options", "torchrun", in_full=True))
+            parts.append(_section("Rank monitoring", "ft_launcher", in_full=True))
+            ignored = ", ".join(option.flag for option in OPTIONS if not option.has_effect)
+            parts.append(_wrapped(f"Accepted without effect: {ignored}"))
         else:
             parts.append(f"{TORCHRUN_IN_ONE_LINE}\n{WHERE_TO_READ_ON}")
         return "\n\n".join(parts) + "\n"
@@ -92,12 +90,12 @@ class _Parser(argparse.ArgumentParser):
         """
         # Each match begins with its argparse action. Several spellings of one option count once.
         matches = {match[0].dest: match for match in super()._get_option_tuples(option_string)}
-        of_torchrun = [
+        torchrun_matches = [
             match
             for name, match in matches.items()
-            if name in BY_NAME and BY_NAME[name].of == "torchrun"
+            if name in BY_NAME and BY_NAME[name].tool == "torchrun"
         ]
-        candidates = of_torchrun or list(matches.values())
+        candidates = torchrun_matches or list(matches.values())
         # An ambiguous abbreviation counts as unknown. Otherwise argparse would reject it even if it
         # is one of the script's own arguments.
         return candidates if len(candidates) == 1 else []
@@ -143,9 +141,9 @@ def explanation(key: str) -> str:
     return "\n".join(lines)
 
 
-def _section(title: str, of: str, in_full: bool) -> str:
-    """Return the help for the options of one origin: "everstep", "torchrun" or "ft_launcher"."""
-    shown = [option for option in OPTIONS if option.of == of and option.has_effect]
+def _section(title: str, tool: str, in_full: bool) -> str:
+    """Return the help for the options of one tool: "everstep", "torchrun" or "ft_launcher"."""
+    shown = [option for option in OPTIONS if option.tool == tool and option.has_effect]
     if not in_full:
         shown = [option for option in shown if not option.is_rare]
     return "\n".join([f"{title}:", *(_entry(option, in_full) for option in shown)])
@@ -153,12 +151,11 @@ def _section(title: str, of: str, in_full: bool) -> str:
 
 def _entry(option: Option, in_full: bool) -> str:
     """Return the help for one option, with its flags on the left and its text on the right."""
-    text = option.explained if in_full else option.help
-    # `otherwise` describes the default in words, where the default value does not explain it.
-    default = "off" if option.is_switch else option.otherwise or option.default
+    text = option.full_help if in_full else option.help
+    default = "off" if option.is_switch else (option.default_in_words or option.default)
     if default and "Default:" not in text:
         text += f" Default: {default}."
-    head = f"  {', '.join(option.usual_flags)} {option.value}".rstrip()
+    head = f"  {', '.join(option.usual_flags)} {option.metavar}".rstrip()
     indent = " " * HELP_COLUMN
     if len(head) + 2 > HELP_COLUMN:
         return f"{head}\n{_wrapped(text, indent, indent)}"

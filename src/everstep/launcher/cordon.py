@@ -25,7 +25,7 @@ from everstep.settings import spelling
 from everstep.settings.slurm import slurm_task
 
 # The timeout for a request to the lighthouse, and for a run of `scontrol`.
-ANSWER_S = 10.0
+TIMEOUT_S = 10.0
 
 log = logging.getLogger("everstep.launcher")
 
@@ -52,19 +52,19 @@ class SlurmNode:
 
     def cordon(self, reason: str) -> None:
         try:
-            done = subprocess.run(
+            result = subprocess.run(
                 self._update("State=DRAIN", f"Reason={reason}"),
                 env=self.environment,
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
-                timeout=ANSWER_S,
+                timeout=TIMEOUT_S,
                 check=False,
             )
         except subprocess.TimeoutExpired:
-            raise OSError(f"scontrol has not ended within {ANSWER_S:g} s") from None
-        if done.returncode:
-            raise OSError(" ".join((done.stderr or done.stdout).split()))
+            raise OSError(f"scontrol has not ended within {TIMEOUT_S:g} s") from None
+        if result.returncode:
+            raise OSError(" ".join((result.stderr or result.stdout).split()))
 
     def cordon_command(self, reason: str) -> str:
         return shell_command(*self._update("State=DRAIN", f"Reason={reason}"))
@@ -83,21 +83,20 @@ def cordon_if_excluded(settings: JobSettings, target: Callable[[], LinkTarget]) 
     `target` is called after the block, since failover may change the lighthouse's address.
     Raises ConfigError before the block if the option is set, but no usable scheduler is found.
     """
-    # `said` holds the parsed options of `everstep run`.
-    if not settings.said.cordon_nodes:
+    if not settings.options.cordon_nodes:
         yield
         return
     node = _scheduled_node(settings)
     try:
         yield
     finally:
-        _cordon(node, settings, dataclasses.replace(target(), connect_timeout_s=ANSWER_S))
+        _cordon(node, settings, dataclasses.replace(target(), connect_timeout_s=TIMEOUT_S))
 
 
 def _scheduled_node(settings: JobSettings) -> ScheduledNode:
     """Find the scheduler. Slurm comes first, since its nodes may themselves be pods."""
     environment = settings.environment
-    option = settings.said.named("cordon_nodes")
+    option = settings.options.named("cordon_nodes")
     if name := slurm_task(environment).node:
         if shutil.which("scontrol", path=environment.get("PATH")) is None:
             raise ConfigError(f"{option} needs Slurm's scontrol: put it on the PATH")
@@ -107,12 +106,12 @@ def _scheduled_node(settings: JobSettings) -> ScheduledNode:
             f"{option}: neither Slurm nor Kubernetes has started this agent, so there is no "
             "scheduler to tell; leave the option out"
         )
-    if not settings.said.node_name:
+    if not settings.options.node_name:
         raise ConfigError(
             f"{option} needs the name of this pod's node: set EVERSTEP_NODE_NAME from the field "
             "spec.nodeName"
         )
-    return KubernetesNode.of_this_pod(settings.said.node_name, environment)
+    return KubernetesNode.of_this_pod(settings.options.node_name, environment)
 
 
 def _cordon(node: ScheduledNode, settings: JobSettings, target: LinkTarget) -> None:
@@ -126,15 +125,15 @@ def _cordon(node: ScheduledNode, settings: JobSettings, target: LinkTarget) -> N
     if name not in excluded:
         return
     reason = " ".join(f"Everstep job {settings.job_id}: {excluded[name]}".split())
-    # `excluded` is in the order of the exclusions, so this counts the nodes before this one.
-    earlier = list(excluded).index(name)
-    if earlier >= settings.said.cordon_nodes:
+    # `excluded` is in the order of the exclusions.
+    excluded_earlier = list(excluded).index(name)
+    if excluded_earlier >= settings.options.cordon_nodes:
         log.warning(
             "this node is not cordoned, because the job has excluded %d before it (%s=%d); if the "
             "fault is the machine's, run `%s`",
-            earlier,
-            settings.said.named("cordon_nodes"),
-            settings.said.cordon_nodes,
+            excluded_earlier,
+            settings.options.named("cordon_nodes"),
+            settings.options.cordon_nodes,
             node.cordon_command(reason),
         )
         return

@@ -25,18 +25,19 @@ _log = logging.getLogger("everstep.launcher")
 
 # The timeout for the rest of a dead worker's process group to end. Only a process in an
 # uninterruptible wait needs longer.
-GROUP_END_S = 15.0
+GROUP_END_TIMEOUT_S = 15.0
 # These helpers remove what a dead worker has left in shared memory, and then end by themselves.
-# They are killed only if they still run after CLEAN_S.
+# They are killed only if they still run after CLEANER_GRACE_S.
 CLEANERS = (b"multiprocessing.resource_tracker", b"torch_shm_manager")
-CLEAN_S = 5.0
+CLEANER_GRACE_S = 5.0
 GROUP_POLL_S = 0.005
 # The interval at which the watching thread polls whether its worker is exiting. A poll takes 20 us.
-LOOK_S = 0.01
+EXIT_POLL_S = 0.01
 
 # Indexes into the fields that follow the name in /proc/PID/stat.
 _STATE_FIELD = 0
 _FLAGS_FIELD = 6
+_ZOMBIE_OR_DEAD = "ZX"
 # The kernel sets this flag on a thread that is exiting.
 _PF_EXITING = 0x4
 
@@ -133,21 +134,21 @@ class WatchedProcess:
         self, on_death: Callable[[float], None], on_exit: Callable[[ExitStatus], None]
     ) -> None:
         # The first test is cheap, and covers only the main thread. The second covers all threads.
-        while not (_is_ending(f"/proc/{self.pid}/stat") and is_dying(self.pid)):
-            time.sleep(LOOK_S)
+        while not (_is_exiting(f"/proc/{self.pid}/stat") and is_dying(self.pid)):
+            time.sleep(EXIT_POLL_S)
         on_death(time.monotonic())
         # `on_death` is time-critical, so the rest of the process group is killed only after it.
-        self._kill_rest()
+        self._kill_rest_of_group()
         with contextlib.suppress(ChildProcessError):
             # WNOWAIT waits without reaping the worker, so its pid cannot be reused yet.
             os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
         # Until the worker was really dead, it may have started more processes.
-        self._kill_rest()
+        self._kill_rest_of_group()
         status = self._reap()
         on_exit(status)
         _end_group(self.pid)
 
-    def _kill_rest(self) -> None:
+    def _kill_rest_of_group(self) -> None:
         with self._lock:
             if not self.is_reaped:
                 _kill_members(self.pid)
@@ -184,7 +185,7 @@ def is_dying(pid: int) -> bool:
     except OSError:
         return True
     return all(
-        _is_ending(f"/proc/{pid}/task/{thread}/stat")
+        _is_exiting(f"/proc/{pid}/task/{thread}/stat")
         or has_signal(f"/proc/{pid}/task/{thread}/status", "SigPnd", signal.SIGKILL)
         for thread in threads
     )
@@ -210,28 +211,28 @@ def _kill_members(leader: int) -> int:
 
 def _end_group(leader: int) -> None:
     """Kill what is left of a reaped worker's process group, and reap any orphans we inherited."""
-    begun = time.monotonic()
-    while time.monotonic() < begun + GROUP_END_S:
+    began_at = time.monotonic()
+    while time.monotonic() < began_at + GROUP_END_TIMEOUT_S:
         with contextlib.suppress(ChildProcessError):
             while os.waitid(os.P_PGID, leader, os.WEXITED | os.WNOHANG) is not None:
                 pass
         if not _kill_members(leader):
             return
-        if time.monotonic() >= begun + CLEAN_S:
+        if time.monotonic() >= began_at + CLEANER_GRACE_S:
             with contextlib.suppress(OSError):
                 os.killpg(leader, signal.SIGKILL)
         time.sleep(GROUP_POLL_S)
     _log.warning(
         "processes of worker %d's group are still there %g s after SIGKILL",
         leader,
-        GROUP_END_S - CLEAN_S,
+        GROUP_END_TIMEOUT_S - CLEANER_GRACE_S,
     )
 
 
-def _is_ending(path: str) -> bool:
+def _is_exiting(path: str) -> bool:
     """Return whether the process or thread with this stat file is gone, a zombie, or exiting."""
     fields = stat(path)
-    if not fields or fields[_STATE_FIELD] in "ZX":
+    if not fields or fields[_STATE_FIELD] in _ZOMBIE_OR_DEAD:
         return True
     return bool(int(fields[_FLAGS_FIELD]) & _PF_EXITING)
 
@@ -240,7 +241,7 @@ def _is_ending(path: str) -> bool:
 
 
 @functools.cache
-def _own_counter() -> str | None:
+def _own_counter_file() -> str | None:
     try:
         return find_counter(Path("/proc/self/cgroup").read_text(encoding="utf-8"))
     except OSError:
@@ -252,9 +253,11 @@ def oom_kills(path: str | None = None) -> int:
 
     `path` is the file with the counter. It defaults to the file of this process's memory cgroup.
     """
+    path = path or _own_counter_file()
+    if path is None:
+        return 0
     try:
-        # If no counter was found, reading the path "" raises OSError, and the result is 0.
-        text = Path(path or _own_counter() or "").read_text(encoding="utf-8")
+        text = Path(path).read_text(encoding="utf-8")
     except OSError:
         return 0
     found = re.search(r"^oom_kill (\d+)", text, re.MULTILINE)

@@ -27,14 +27,13 @@ from everstep.link.operate import job_report
 from everstep.settings.config import LighthouseSettings, is_loopback
 
 # How long a finished agent waits for the other nodes to learn of the end and disconnect.
-OTHERS_S = 5.0
+DISCONNECT_TIMEOUT_S = 5.0
 # How long a finished node keeps its lighthouse up for nodes that still work. torchrun also waits
 # for the other nodes at its exit.
-LAST_NODES_S = 300.0
+LINGER_TIMEOUT_S = 300.0
 # How long a node that does not know its own address waits for another node to connect to it.
-FIRST_CONTACT_S = 30.0
-# The polling interval of these waits.
-LOOK_S = 0.02
+FIRST_CONTACT_TIMEOUT_S = 30.0
+POLL_S = 0.02
 
 # A lighthouse that runs in this agent or, under failover, may do so later.
 Hosted = Lighthouse | FailoverNode
@@ -49,13 +48,12 @@ def with_token(settings: JobSettings) -> JobSettings:
     this machine. With that token, a group that is started by hand can join the user's job here.
     Raises ConfigError.
     """
-    # `meeting` holds the settings that say where the nodes meet, and who hosts the lighthouse.
     meeting = settings.meeting
     if meeting.hosts_lighthouse or meeting.lighthouse_port:
-        is_ours = is_loopback(meeting.lighthouse_bind)
+        is_local = is_loopback(meeting.lighthouse_bind)
     else:
-        is_ours = local_lighthouses.find(meeting.lighthouse or "") is not None
-    if settings.token is not None or not is_ours:
+        is_local = local_lighthouses.find(meeting.lighthouse or "") is not None
+    if settings.token is not None or not is_local:
         return settings
     return dataclasses.replace(settings, token=local_lighthouses.own_token().encode())
 
@@ -85,7 +83,7 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
             return
         stack.enter_context(announced(settings, lighthouse.url))
         yield meeting.lighthouse or lighthouse.url, lighthouse
-        see_job_end(lighthouse, target_of(settings, lighthouse.url))
+        finish_hosting(lighthouse, target_of(settings, lighthouse.url))
 
 
 def lighthouse_settings(settings: JobSettings) -> LighthouseSettings:
@@ -124,11 +122,11 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
             local_lighthouses.announce(local)
             stack.callback(local_lighthouses.forget, local)
         if is_logged:
-            _say_how_to_watch(settings, url)
+            _log_how_to_watch(settings, url)
         yield
 
 
-def _say_how_to_watch(settings: JobSettings, url: str) -> None:
+def _log_how_to_watch(settings: JobSettings, url: str) -> None:
     # Printed commands use the addresses that also work from other machines.
     public = ",".join(f"http://{endpoint}" for endpoint in settings.meeting.endpoints)
     shown = target_of(settings, public or settings.meeting.lighthouse or url)
@@ -140,9 +138,9 @@ def _say_how_to_watch(settings: JobSettings, url: str) -> None:
         log.info("to get the address of this job's web page, run: %s", shown.command("page"))
 
 
-def see_job_end(hosted: Hosted, target: LinkTarget) -> None:
+def finish_hosting(hosted: Hosted, target: LinkTarget) -> None:
     """Wait briefly for the other nodes to learn that the job has ended, and save its web page."""
-    _wait_for_disconnects(hosted, OTHERS_S)
+    _wait_for_disconnects(hosted, DISCONNECT_TIMEOUT_S)
     # The lighthouse knows no job, and has no report, if no script has made a Manager.
     with contextlib.suppress(ConfigError, LighthouseUnreachable):
         report = job_report(target)
@@ -159,13 +157,13 @@ def wait_for_other_nodes(hosted: Hosted) -> None:
     A node that was restarted during the last steps may still be loading. Only the lighthouse can
     tell that node that the job is over. Otherwise the node would keep waiting for the finished job.
     """
-    if not _wait_for_disconnects(hosted, OTHERS_S):
+    if not _wait_for_disconnects(hosted, DISCONNECT_TIMEOUT_S):
         log.info(
             "this node has finished, and other nodes are still at work: their lighthouse stays "
             "here for at most %.0f s",
-            LAST_NODES_S,
+            LINGER_TIMEOUT_S,
         )
-        _wait_for_disconnects(hosted, LAST_NODES_S)
+        _wait_for_disconnects(hosted, LINGER_TIMEOUT_S)
 
 
 def _wait_for_disconnects(lighthouse: Hosted, timeout_s: float) -> bool:
@@ -174,7 +172,7 @@ def _wait_for_disconnects(lighthouse: Hosted, timeout_s: float) -> bool:
     while lighthouse.links > 0:
         if time.monotonic() >= deadline:
             return False
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     return True
 
 
@@ -185,8 +183,8 @@ def url_for_workers(url: str, hosted: Hosted, local_addr: str | None) -> str:
     machine's own name resolves to a loopback address, where no other node could reach the workers.
     So the URL uses `--local-addr`, or else the address to which other nodes have connected.
     """
-    from_outside = (host for host in hosted.own_hosts if host and not is_loopback(host))
-    host = local_addr or next(from_outside, None)
+    external_hosts = (host for host in hosted.own_hosts if host and not is_loopback(host))
+    host = local_addr or next(external_hosts, None)
     port = urlsplit(url).port
     if host is None or port is None or is_loopback(urlsplit(url).hostname or ""):
         return url
@@ -201,18 +199,20 @@ def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str
     host = urlsplit(url).hostname or ""
     if is_loopback(host) or not _resolves_to_loopback(host):
         return url
-    # `said` holds the parsed options of the command line.
-    found = url_for_workers(url, hosted, settings.said.local_addr)
+    workers_url = url_for_workers(url, hosted, settings.options.local_addr)
     # If all groups run on this node, no other node has to reach its workers.
     has_all_groups = settings.replica_groups_total == len(settings.replica_groups)
-    if found != url or has_all_groups:
-        return found
-    log.info("waiting up to %.0f s for another node, to learn this one's address", FIRST_CONTACT_S)
-    deadline = time.monotonic() + FIRST_CONTACT_S
+    if workers_url != url or has_all_groups:
+        return workers_url
+    log.info(
+        "waiting up to %.0f s for another node, to learn this one's address",
+        FIRST_CONTACT_TIMEOUT_S,
+    )
+    deadline = time.monotonic() + FIRST_CONTACT_TIMEOUT_S
     while time.monotonic() < deadline:
-        if (found := url_for_workers(url, hosted, None)) != url:
-            return found
-        time.sleep(LOOK_S)
+        if (workers_url := url_for_workers(url, hosted, None)) != url:
+            return workers_url
+        time.sleep(POLL_S)
     log.warning(
         "%s is a loopback address on this machine, and no other node has connected to show a "
         "better one. Groups on other machines cannot reach the workers here: start this node with "
@@ -224,8 +224,8 @@ def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str
 
 def _resolves_to_loopback(host: str) -> bool:
     try:
-        # `[0][4][0]` is the IP address of the first result.
-        return is_loopback(str(socket.getaddrinfo(host, None)[0][4][0]))
+        *_, socket_address = socket.getaddrinfo(host, None)[0]
+        return is_loopback(str(socket_address[0]))
     except (OSError, UnicodeError):
         # An unknown host name is reported later, by the code that connects to the lighthouse.
         return False

@@ -1,11 +1,9 @@
 """Finds the job's lighthouse for an agent, with failover or without.
 
-The *lighthouse* is the server that coordinates a job, and an *agent* is a node's `everstep run`
-process. *Failover* means that another agent takes over the lighthouse when its node is lost.
-
-Without failover, the command line says where the lighthouse is (embedded.py). With failover, the
-agent joins the job's *council*: the agents that elect one of themselves to run the lighthouse. Its
-workers connect to the agent's *door*, a port that leads to the current lighthouse.
+The lighthouse is the server that coordinates a job. Without failover, the command line says where
+it is (embedded.py). With failover, another agent (a node's `everstep run`) takes it over when its
+node is lost. Each agent then joins the job's *council*, which elects the agent that runs the
+lighthouse. Workers connect to a port of their own agent, which leads to the current lighthouse.
 
 A *plain world* is a job without replica groups, as under torchrun. It gets failover only if it is
 restarted as replica groups. Until then only the agent at `--rdzv-endpoint` is in the council. The
@@ -38,10 +36,9 @@ from everstep.settings.host_lists import scheduled_hosts
 
 # With several endpoints, the agent at the n-th one (from 0) waits n times this long before it
 # creates a new council.
-FOUND_AFTER_S = 10.0
-LOOK_S = 0.02
-# The interval between retries for a host name that does not resolve.
-RESOLVE_S = 0.5
+NEW_COUNCIL_DELAY_S = 10.0
+POLL_S = 0.02
+RESOLVE_RETRY_S = 0.5
 
 log = logging.getLogger("everstep.launcher")
 
@@ -63,7 +60,7 @@ class Access:
         self.is_complete = False
         self._news: CouncilNews | None = None
         # If this agent has found the council without joining it, this holds the council's address.
-        self._found_at: tuple[str, ...] = ()
+        self._council_address: tuple[str, ...] = ()
 
     @property
     def meeting(self) -> Meeting:
@@ -77,10 +74,13 @@ class Access:
             reached_at=lambda: self.hosted.own_hosts if self.hosted is not None else [],
         )
         store = meeting.store
-        if meeting.failover is Failover.ON and store is not None and not is_this_host(store[0]):
-            # This node has replaced node 0. The old node's name must not become the MASTER_ADDR.
-            return dataclasses.replace(meeting, store=None)
-        return meeting
+        if meeting.failover is not Failover.ON or store is None:
+            return meeting
+        store_host, _ = store
+        if is_this_host(store_host):
+            return meeting
+        # This node has replaced node 0. The old node's name must not become the MASTER_ADDR.
+        return dataclasses.replace(meeting, store=None)
 
     def open(self) -> None:
         """Wait until there is a lighthouse to connect to. Raises EverstepError."""
@@ -91,39 +91,39 @@ class Access:
             )
             self.is_at_endpoint = self.hosted is not None
         else:
-            self._join(is_wanted=failover is Failover.ON)
+            self._join(has_failover=failover is Failover.ON)
 
     def regroup(self) -> None:
         """Switch failover on, if the job allows it, when a plain world restarts as groups."""
         if self._news is not None:
             self._news.is_quiet = False
-        elif self._found_at:
-            self._join(is_wanted=True)
+        elif self._council_address:
+            self._join(has_failover=True)
 
-    def _join(self, *, is_wanted: bool) -> None:
+    def _join(self, *, has_failover: bool) -> None:
         """Find the council, wait for its leader, and set `url`.
 
-        `is_wanted` says whether failover is on. If it is not, the agent stays in the council only
-        if it listens at one of the job's endpoints.
+        Without failover, the agent stays in the council only if it listens at one of the job's
+        endpoints.
         """
         settings = self._settings
         with contextlib.ExitStack() as stack:
             port = open_port(settings)
             stack.enter_context(port.listener)
-            stays = is_wanted or port.endpoint is not None
+            stays_in_council = has_failover or port.endpoint is not None
             # This machine may have stored the addresses of the job's nodes in an earlier run.
             known = known_nodes.recall(settings.job_id, settings.meeting.endpoints)
             with leaving_on_signals(settings):
-                config = self._config(port, known, volunteers=stays)
+                config = self._config(port, known, volunteers=stays_in_council)
                 url = f"http://{config.me.address}"
-                hosted = embedded.lighthouse_settings(settings)
+                lighthouse_settings = embedded.lighthouse_settings(settings)
                 node = FailoverNode(
-                    config, port.listener, embedded.target_of(settings, url), hosted
+                    config, port.listener, embedded.target_of(settings, url), lighthouse_settings
                 )
                 stack.enter_context(node.running())
-                news = self._watch(stack, node, config, is_quiet=not is_wanted)
+                news = self._watch(stack, node, config, is_quiet=not has_failover)
                 standing = _wait_for_leader(node, settings)
-            if standing.leader is None or not stays:
+            if standing.leader is None or not stays_in_council:
                 self._connect_directly(standing)
                 return
             self.url = url
@@ -131,8 +131,12 @@ class Access:
             self.is_at_endpoint = port.endpoint is not None
             self._news = news
             stack.enter_context(embedded.announced(settings, url, is_logged=self.is_at_endpoint))
-            # `kind` is the type of the exception, so `_end` runs only on an exit without one.
-            stack.push(lambda kind, *_: self._end(node) if kind is None else None)
+
+            def end_unless_raised(exception_type: object, *_: object) -> None:
+                if exception_type is None:
+                    self._end(node)
+
+            stack.push(end_unless_raised)
             # The agent stays in the council, so all that was opened here must outlive this block.
             self._stack.enter_context(stack.pop_all())
 
@@ -140,8 +144,8 @@ class Access:
         """Find this agent's own address, and the peers to contact. Raises LighthouseUnreachable."""
         settings = self._settings
         endpoints = settings.meeting.endpoints
-        listed = (*self._found_at, *_listed(settings))
-        others = (*self._found_at, *endpoints, *known.voters, *listed)
+        listed = (*self._council_address, *_scheduler_addresses(settings))
+        others = (*self._council_address, *endpoints, *known.voters, *listed)
         deadline = time.monotonic() + settings.rendezvous.connect_timeout
         warn_at = time.monotonic() + SAY_AFTER_S
         while (address := own_address(settings, port, others)) is None:
@@ -151,14 +155,14 @@ class Access:
             if time.monotonic() >= warn_at:
                 warn_at = deadline
                 _warn_of_waiting(settings, why, deadline)
-            time.sleep(RESOLVE_S)
-        place = endpoints.index(port.endpoint) if port.endpoint is not None else None
+            time.sleep(RESOLVE_RETRY_S)
+        endpoint_index = endpoints.index(port.endpoint) if port.endpoint is not None else None
         return CouncilConfig(
             me=Peer(new_agent_id(), address),
             endpoints=endpoints,
             listed=listed,
             remembered=known.voters,
-            founds_after_s=None if place is None else place * FOUND_AFTER_S,
+            founds_after_s=None if endpoint_index is None else endpoint_index * NEW_COUNCIL_DELAY_S,
             volunteers=volunteers,
             finished_with=known.finished_with,
         )
@@ -194,23 +198,25 @@ class Access:
         This is done if that lighthouse has no failover, or if this node belongs to a plain world.
         """
         endpoints = self._settings.meeting.endpoints
-        # `standing` is what this agent knows of the council. `foreign` has the addresses at which
-        # something other than a failover agent of this job answers. `reasons` says, by address,
-        # why the job was not found there.
+        # `standing.reasons` says, by address, why the job was not found there.
         if standing.leader is None:
+            # At a foreign address, something other than a failover agent of this job answers.
             address = next(endpoint for endpoint in endpoints if endpoint in standing.foreign)
             if self._settings.meeting.failover is Failover.ON:
                 log.info("no failover: at %s, %s", address, standing.reasons[address])
         else:
-            is_first_there = endpoints[0] not in standing.reasons and len(standing.voters) == 1
-            address = endpoints[0] if is_first_there else standing.leader.address
-            self._found_at = (address,)
+            first_endpoint = endpoints[0]
+            is_only_voter_there = (
+                first_endpoint not in standing.reasons and len(standing.voters) == 1
+            )
+            address = first_endpoint if is_only_voter_there else standing.leader.address
+            self._council_address = (address,)
         self.url = f"http://{address}"
 
     def _end(self, node: FailoverNode) -> None:
         """If this agent leads, let the others learn of the job's end, and save its web page."""
         if node.leads:
-            embedded.see_job_end(node, embedded.target_of(self._settings, node.url))
+            embedded.finish_hosting(node, embedded.target_of(self._settings, node.url))
 
 
 @contextlib.contextmanager
@@ -225,7 +231,7 @@ def access_to_lighthouse(settings: JobSettings) -> Iterator[Access]:
         yield access
 
 
-def _listed(settings: JobSettings) -> list[str]:
+def _scheduler_addresses(settings: JobSettings) -> list[str]:
     """Return the addresses of the nodes that the scheduler names."""
     meeting = settings.meeting
     if is_loopback(meeting.lighthouse_bind):
@@ -256,12 +262,12 @@ def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
             deadline = began_at + settings.rendezvous.connect_timeout
         if time.monotonic() >= deadline:
             raise _unreachable(settings, why)
-        if not has_warned and not standing.council and time.monotonic() >= began_at + SAY_AFTER_S:
-            # The warning is held back until every known address has been tried.
-            has_warned = standing.has_searched
-            if has_warned:
-                _warn_of_waiting(settings, why, deadline)
-        time.sleep(LOOK_S)
+        is_warning_due = not standing.council and time.monotonic() >= began_at + SAY_AFTER_S
+        # The warning is held back until every known address has been tried.
+        if is_warning_due and standing.has_searched and not has_warned:
+            has_warned = True
+            _warn_of_waiting(settings, why, deadline)
+        time.sleep(POLL_S)
     return standing
 
 

@@ -16,28 +16,28 @@ import msgspec
 from everstep.core.failover.letters import JobPhase, Peer
 from everstep.core.types import host_and_port
 from everstep.errors import ConfigError
-from everstep.launcher.meeting import Failover
+from everstep.launcher.meeting import FAILOVER_NODES_MIN, Failover
 from everstep.launcher.settings import JobSettings
 from everstep.lighthouse.failover import FailoverNode, Standing
 from everstep.link import known_nodes
 from everstep.link.dial import LinkTarget
 from everstep.link.known_nodes import KnownNodes
 
-LOOK_S = 0.25
+POLL_S = 0.25
 # Voters change one at a time, so they are logged only after this many polls without a change.
-STEADY_LOOKS = 4
+STEADY_POLLS = 4
 # A warning is logged once the council has had no leader for this long. An election takes less.
-LEADERLESS_S = 4.0
+WARN_LEADERLESS_AFTER_S = 4.0
 
 log = logging.getLogger("everstep.launcher")
 
 
-def say_which_node_is_needed(settings: JobSettings) -> None:
+def log_which_node_is_needed(settings: JobSettings) -> None:
     """Log whether a job of replica groups depends on one node. Call this when the job starts."""
     meeting = settings.meeting
-    # `endpoints` are the addresses that the command line gives for a lighthouse within an agent.
     if not meeting.endpoints:
-        if settings.said.failover and meeting.lighthouse is not None:
+        # No other node connects to a lighthouse within an agent.
+        if settings.options.failover and meeting.lighthouse is not None:
             log.info("failover is off, since this job has a lighthouse of its own")
         return
     if meeting.is_alone or meeting.failover is not Failover.OFF:
@@ -45,10 +45,11 @@ def say_which_node_is_needed(settings: JobSettings) -> None:
     remedy = "give --failover on three or more nodes"
     if not settings.replica_groups and settings.node.max_nodes == 2:
         remedy = "use three or more nodes"
+    host, _ = host_and_port(meeting.endpoints[0])
     log.info(
         "this job needs the node %s: if that dies, the others wait until it is back. To avoid "
         "that, %s, or run `everstep lighthouse` elsewhere and give --lighthouse",
-        host_and_port(meeting.endpoints[0])[0],
+        host,
         remedy,
     )
 
@@ -64,9 +65,9 @@ class CouncilNews:
         self.is_quiet = False
         self._leader: Peer | None = None
         self._voters: tuple[Peer, ...] = ()
-        self._steady_for = 0
-        self._said_of_voters = ""
-        self._said_of_waiting = ""
+        self._polls_without_change = 0
+        self._logged_voters_line = ""
+        self._logged_why_leaderless = ""
         self._has_warned_of_disk = False
 
     @contextlib.contextmanager
@@ -74,8 +75,8 @@ class CouncilNews:
         stop = threading.Event()
 
         def watch() -> None:
-            while not stop.wait(LOOK_S):
-                self._look(self._node.standing())
+            while not stop.wait(POLL_S):
+                self._poll(self._node.standing())
 
         thread = threading.Thread(target=watch, name="everstep-council-news", daemon=True)
         thread.start()
@@ -92,8 +93,11 @@ class CouncilNews:
         """
         self._store(msgspec.structs.replace(self._known, voters=(), finished_with=finished_with))
 
-    def _look(self, standing: Standing) -> None:
-        self._steady_for = self._steady_for + 1 if standing.voters == self._voters else 0
+    def _poll(self, standing: Standing) -> None:
+        if standing.voters == self._voters:
+            self._polls_without_change += 1
+        else:
+            self._polls_without_change = 0
         self._voters = standing.voters
         if self.is_quiet or standing.phase is JobPhase.ENDED:
             return
@@ -101,34 +105,38 @@ class CouncilNews:
         if voters and voters != self._known.voters:
             self._store(msgspec.structs.replace(self._known, voters=voters))
         if standing.leader is None:
-            self._say_waiting(standing)
+            self._warn_if_leaderless(standing)
             return
-        if self._leader not in (None, standing.leader) or self._said_of_waiting:
+        has_leader_changed = self._leader not in (None, standing.leader)
+        if has_leader_changed or self._logged_why_leaderless:
             log.info("the lighthouse runs on %s now", standing.leader.address)
         self._leader = standing.leader
-        self._said_of_waiting = ""
-        if self._steady_for >= STEADY_LOOKS:
-            self._say_voters(standing.leader, voters)
+        self._logged_why_leaderless = ""
+        if self._polls_without_change >= STEADY_POLLS:
+            self._log_voters(standing.leader, voters)
 
-    def _say_waiting(self, standing: Standing) -> None:
+    def _warn_if_leaderless(self, standing: Standing) -> None:
         why = standing.why_nobody_leads
-        is_news = standing.without_leader_s >= LEADERLESS_S and why != self._said_of_waiting
-        # `council` is the council's id, or "" while this agent has found none.
-        if is_news and standing.council:
-            self._said_of_waiting = why
+        is_news = (
+            standing.without_leader_s >= WARN_LEADERLESS_AFTER_S
+            and why != self._logged_why_leaderless
+        )
+        has_found_council = bool(standing.council)
+        if is_news and has_found_council:
+            self._logged_why_leaderless = why
             log.warning("no lighthouse leads: %s", why)
 
-    def _say_voters(self, leader: Peer, voters: tuple[str, ...]) -> None:
+    def _log_voters(self, leader: Peer, voters: tuple[str, ...]) -> None:
         text = (
             f"this job needs the node {leader.address}, which runs its lighthouse. Once it has "
             "three nodes, any of them may fail"
         )
-        if len(voters) > 2:
+        if len(voters) >= FAILOVER_NODES_MIN:
             urls = ",".join(f"http://{address}" for address in voters)
             command = dataclasses.replace(self._target, url=urls).command("status")
             text = f"any node of this job may fail; to see its status, run: {command}"
-        if text != self._said_of_voters:
-            self._said_of_voters = text
+        if text != self._logged_voters_line:
+            self._logged_voters_line = text
             log.info("%s", text)
 
     def _store(self, known: KnownNodes) -> None:

@@ -16,6 +16,8 @@ from everstep.launcher.settings import JobSettings
 from everstep.lighthouse.listener import BACKLOG
 from everstep.settings.config import is_loopback
 
+ANY_PORT = 0
+
 
 @dataclasses.dataclass(frozen=True)
 class Port:
@@ -43,18 +45,18 @@ def open_port(settings: JobSettings) -> Port:
             # This is an error only if this node must host the lighthouse.
             if meeting.hosts_lighthouse and not meeting.hosts_only_if_free:
                 raise _cannot_listen(bind, number, error) from error
-    hosts = [host_and_port(endpoint)[0] for endpoint in meeting.endpoints]
+    hosts = [_host_of(endpoint) for endpoint in meeting.endpoints]
     # On an endpoint's machine, leave the usual port to the agent that serves the endpoint.
     if not any(map(is_this_host, hosts)):
         try:
-            return Port(_listener(bind, meeting.lighthouse_port), None)
+            return Port(_listener(bind, meeting.lighthouse_port), endpoint=None)
         except OSError:
             # Another job uses that port here. Any port will do, since the agent announces its port.
             pass
     try:
-        return Port(_listener(bind, 0), None)
+        return Port(_listener(bind, ANY_PORT), endpoint=None)
     except OSError as error:
-        raise _cannot_listen(bind, 0, error) from error
+        raise _cannot_listen(bind, ANY_PORT, error) from error
 
 
 def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str | None:
@@ -66,23 +68,29 @@ def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str
     bound = str(port.listener.getsockname()[0])
     if is_loopback(bound):
         return joined((bound, port.number))
-    routes = (_route_to(host_and_port(address)[0], port.listener.family) for address in others)
+    local_addresses = (
+        _local_address_towards(_host_of(address), port.listener.family) for address in others
+    )
     # `--local-addr` takes precedence. Otherwise the first route that is found decides.
-    host = settings.said.local_addr or next(filter(None, routes), None)
+    host = settings.options.local_addr or next(filter(None, local_addresses), None)
     if host is not None:
         return joined((host, port.number))
     # On Debian and Ubuntu a machine resolves its own name to a loopback address. Other machines
     # resolve it correctly, so use the name itself.
-    names = (host_and_port(endpoint)[0] for endpoint in settings.meeting.endpoints)
-    name = (
-        host_and_port(port.endpoint)[0]
-        if port.endpoint
-        else next(filter(is_this_host, names), None)
-    )
-    return joined((name, port.number)) if name is not None else None
+    if port.endpoint:
+        return joined((_host_of(port.endpoint), port.number))
+    for endpoint in settings.meeting.endpoints:
+        if is_this_host(_host_of(endpoint)):
+            return joined((_host_of(endpoint), port.number))
+    return None
 
 
-def _route_to(host: str, family: socket.AddressFamily) -> str | None:
+def _host_of(address: str) -> str:
+    host, _ = host_and_port(address)
+    return host
+
+
+def _local_address_towards(host: str, family: socket.AddressFamily) -> str | None:
     """Return the local address that routes to `host`, or None if there is none or it is loopback.
 
     No packet is sent.
@@ -90,10 +98,10 @@ def _route_to(host: str, family: socket.AddressFamily) -> str | None:
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((host, PROBE_PORT))
-            own = str(probe.getsockname()[0])
+            local_address = str(probe.getsockname()[0])
     except (OSError, UnicodeError):
         return None
-    return None if is_loopback(own) else own
+    return None if is_loopback(local_address) else local_address
 
 
 def _listener(host: str, port: int) -> socket.socket:

@@ -16,46 +16,43 @@ from everstep.launcher.option_table import Option
 from everstep.settings import spelling
 
 if TYPE_CHECKING:
-    from everstep.launcher.options import Said
+    from everstep.launcher.options import RawOption
 
 NO_TEMPLATE = Option(
     name="no_template",
-    of="everstep",
+    tool="everstep",
     kind=spelling.FLAG,
     default="0",
     help="The former name of --no-standby.",
 )
 RANK_ASSIGNMENT = Option(
     name="rank_assignment",
-    of="everstep",
+    tool="everstep",
     kind=spelling.choice("previous", "infrastructure", "topology"),
     help="The former name of `ranks` in --rdzv-conf.",
 )
 FORMER_OPTIONS = (NO_TEMPLATE, RANK_ASSIGNMENT)
 
 
-def translated(said: Mapping[str, "Said"]) -> dict[str, "Said"]:
-    """Return the given options, with each old one added under its new name. Raises ConfigError.
-
-    A `Said` is an option's value as the user wrote it, together with where it was written.
-    """
-    found = dict(said)
-    if no_template := said.get(NO_TEMPLATE.name):
+def with_current_names(given: Mapping[str, "RawOption"]) -> dict[str, "RawOption"]:
+    """Return the given options, with each old one added under its new name. Raises ConfigError."""
+    current = dict(given)
+    if no_template := given.get(NO_TEMPLATE.name):
         # Parse the value only to check it, so that an error names the old option.
-        NO_TEMPLATE.kind.of(no_template.value, _named(NO_TEMPLATE, no_template))
-        say_outdated(_named(NO_TEMPLATE, no_template), "write --no-standby")
-        found.setdefault("no_standby", no_template)
-    if assignment := said.get(RANK_ASSIGNMENT.name):
-        found["rdzv_conf"] = _with_ranks(said.get("rdzv_conf"), assignment)
-    return found
+        NO_TEMPLATE.kind.parse(no_template.value, _flag_with_origin(NO_TEMPLATE, no_template))
+        say_outdated(_flag_with_origin(NO_TEMPLATE, no_template), "write --no-standby")
+        current.setdefault("no_standby", no_template)
+    if assignment := given.get(RANK_ASSIGNMENT.name):
+        current["rdzv_conf"] = _with_ranks(given.get("rdzv_conf"), assignment)
+    return current
 
 
-def _with_ranks(conf: "Said | None", assignment: "Said") -> "Said":
+def _with_ranks(conf: "RawOption | None", assignment: "RawOption") -> "RawOption":
     """Return --rdzv-conf with the value of the old --rank-assignment added as `ranks`."""
-    named = _named(RANK_ASSIGNMENT, assignment)
-    ranks = str(RANK_ASSIGNMENT.kind.of(assignment.value, named))
+    named = _flag_with_origin(RANK_ASSIGNMENT, assignment)
+    ranks = str(RANK_ASSIGNMENT.kind.parse(assignment.value, named))
     say_outdated(named, f"write --rdzv-conf ranks={ranks}")
-    settings = option_kinds.SETTINGS.of(conf.value, "--rdzv-conf") if conf else {}
+    settings = option_kinds.SETTINGS.parse(conf.value, "--rdzv-conf") if conf else {}
     if spelling.word(settings.get("ranks", ranks)) != ranks:
         raise ConfigError(
             f"{named}={ranks} and --rdzv-conf ranks={settings['ranks']} contradict each other; "
@@ -64,8 +61,8 @@ def _with_ranks(conf: "Said | None", assignment: "Said") -> "Said":
     return (conf or assignment)._replace(value={**settings, "ranks": ranks})
 
 
-def _named(option: Option, said: "Said") -> str:
-    return f"{option.flag} ({said.origin})"
+def _flag_with_origin(option: Option, raw: "RawOption") -> str:
+    return f"{option.flag} ({raw.origin})"
 
 
 def toml_table(text: str, where: str) -> object:

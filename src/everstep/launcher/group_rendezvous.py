@@ -30,7 +30,7 @@ from everstep.core.restarts.restart_events import (
 )
 from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded
 from everstep.launcher.launched import launched
-from everstep.launcher.worker_variables import shares_store
+from everstep.launcher.worker_variables import agent_hosts_store
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.settings.config import is_loopback
@@ -40,11 +40,11 @@ if TYPE_CHECKING:
 
 REASON_CHARS_MAX = 1000
 # The timeout of one wait for a change in the round. When it expires, the thread just waits again.
-WATCH_S = 3600.0
+WATCH_TIMEOUT_S = 3600.0
 # How long an exiting agent waits for this node to leave the rendezvous.
-LEAVE_S = 10.0
+LEAVE_TIMEOUT_S = 10.0
 # How long an unhealthy node waits for a link to the lighthouse, in order to report its exclusion.
-EXCLUDE_S = 10.0
+EXCLUDE_TIMEOUT_S = 10.0
 
 log = logging.getLogger("everstep.launcher")
 
@@ -61,7 +61,7 @@ Event = RestartEvent | NeededIn
 
 
 class GroupRendezvous(NodeClient):
-    """This node's link to the rendezvous of one group. Its thread calls `tell` with each event.
+    """This node's link to the rendezvous of one group. Its thread passes events to `on_event`.
 
     The base class (link/node.py) has the connection to the lighthouse, the protocol's state machine
     `_machine`, and the condition `_changed`, whose lock guards that machine.
@@ -71,7 +71,7 @@ class GroupRendezvous(NodeClient):
     round: RoundInfo
 
     def __init__(
-        self, agent: "Agent", group: str, target: LinkTarget, tell: Callable[[Event], None]
+        self, agent: "Agent", group: str, target: LinkTarget, on_event: Callable[[Event], None]
     ) -> None:
         spec = msgspec.structs.replace(
             agent.settings.node,
@@ -83,11 +83,10 @@ class GroupRendezvous(NodeClient):
         super().__init__(target, group or agent.settings.rendezvous.group, spec)
         self.group = group
         self._agent = agent
-        self._tell = tell
-        # To request a round, the agent puts its restart count into this queue. None ends the
-        # thread.
-        self._wanted: queue.SimpleQueue[int | None] = queue.SimpleQueue()
-        # The last result of `_look`. The agent is sent only events that are not in this list yet.
+        self._on_event = on_event
+        # Each request for a round is the agent's restart count. None ends the thread.
+        self._round_requests: queue.SimpleQueue[int | None] = queue.SimpleQueue()
+        # The round's state when it was last reported. The agent is sent only what is new.
         self._reported_events: list[RestartEvent] = []
         self._is_leaving = False
         self._thread = threading.Thread(
@@ -100,7 +99,7 @@ class GroupRendezvous(NodeClient):
 
     def join_next(self, restarts: int) -> None:
         """Ask to join the next round. The answer arrives as an event."""
-        self._wanted.put(restarts)
+        self._round_requests.put(restarts)
         # Wake the thread, in case it is still waiting in `_watch`.
         self.poke()
 
@@ -128,30 +127,29 @@ class GroupRendezvous(NodeClient):
         """Leave the rendezvous for good. The agent gets no more events."""
         if not self._is_leaving:
             self._is_leaving = True
-            self._wanted.put(None)
+            self._round_requests.put(None)
             super().leave(reason[:REASON_CHARS_MAX])
 
     def wait_left(self) -> None:
-        self._thread.join(LEAVE_S)
+        self._thread.join(LEAVE_TIMEOUT_S)
 
     # ---- the thread that waits
 
     def _run(self) -> None:
-        while (restarts := self._wanted.get()) is not None and not self._is_leaving:
-            # The verdict says why this node is too unhealthy to join. It is "" for a healthy node.
-            if why := self._agent.health.verdict():
-                self._stay_out(why)
+        while (restarts := self._round_requests.get()) is not None and not self._is_leaving:
+            if health_fault := self._agent.health.verdict():
+                self._exclude_this_node(health_fault)
                 continue
             try:
                 self.round = self.next_round(self._open_store, restarts)
             except NodeNeededElsewhere as error:
-                self._tell_agent(NeededIn(self.group, error.group))
+                self._send_event(NeededIn(self.group, error.group))
             except RendezvousEnded as error:
-                self._tell_agent(self._closed_event(self.closed or RendezvousClosed(str(error))))
+                self._send_event(self._closed_event(self.closed or RendezvousClosed(str(error))))
             except EverstepError as error:
-                self._tell_agent(JoinFailed(self.group, error.exit_code, str(error)))
+                self._send_event(JoinFailed(self.group, error.exit_code, str(error)))
             else:
-                self._tell_agent(Joined(self.group, self.round.restarts, self.round.size))
+                self._send_event(Joined(self.group, self.round.restarts, self.round.size))
                 self._watch()
         self.shutdown()
 
@@ -160,76 +158,77 @@ class GroupRendezvous(NodeClient):
         settings = self._agent.settings
         host, port = settings.meeting.store or (self._address(), 0)
         # Either the agent hosts the store, or the workers' rank 0 opens it on the reserved port.
-        if shares_store(settings):
+        if agent_hosts_store(settings):
             return self._agent.stores.open(self.group, host, port)
         return self._agent.stores.reserve(self.group, host, port)
 
     def _address(self) -> str:
         """Return the address at which the other nodes' workers reach this node."""
         settings = self._agent.settings
-        if settings.said.local_addr:
-            return str(settings.said.local_addr)
+        if settings.options.local_addr:
+            return str(settings.options.local_addr)
         lighthouse_host = urlsplit(self.target.urls[0]).hostname or ""
         if settings.node.max_nodes == 1 or is_loopback(lighthouse_host):
             return "127.0.0.1"
-        own = self.link_address
-        if own and not is_loopback(own):
-            return own
+        link_address = self.link_address
+        if link_address and not is_loopback(link_address):
+            return link_address
         # The link's local address is loopback if the lighthouse runs on this host. On Debian and
         # Ubuntu the host's name also resolves to loopback, so workers would listen only there.
         # Prefer an address at which other nodes have reached this agent.
-        arrivals = (
+        external_hosts = (
             host for host in settings.meeting.reached_at() if host and not is_loopback(host)
         )
-        return next(arrivals, None) or socket.getfqdn()
+        return next(external_hosts, None) or socket.getfqdn()
 
-    def _stay_out(self, why: str) -> None:
+    def _exclude_this_node(self, why: str) -> None:
         """Exclude this node from the job, instead of joining a round."""
         # Wait for the link, or the lighthouse would never learn of the exclusion.
-        self.wait_changed(lambda _: self.is_registered, EXCLUDE_S)
+        self.wait_changed(lambda _: self.is_registered, EXCLUDE_TIMEOUT_S)
         self.report(ExcludeNode(why))
-        self._tell_agent(JoinFailed(self.group, CODE_DRAINED, self.left_out(why)))
+        self._send_event(JoinFailed(self.group, CODE_DRAINED, self.exclusion_message(why)))
 
-    def left_out(self, why: str) -> str:
+    def exclusion_message(self, why: str) -> str:
         """Return the message that this node is excluded, with the command that admits it again."""
         node = self._agent.settings.node.machine_name
         admit = self.target.command("nodes", "admit", node)
         return f"this node is left out of the job ({why}): repair it, then `{admit}`"
 
-    def _tell_agent(self, event: Event) -> None:
+    def _send_event(self, event: Event) -> None:
         if not self._is_leaving:
-            self._tell(event)
+            self._on_event(event)
 
     def _watch(self) -> None:
         """Send the agent this round's changes, until the round ends or the agent wants the next."""
         # The node has just joined the round, so the agent need not be told that the link is open.
-        self._reported_events = [LinkChanged(self.group, True)]
+        self._reported_events = [LinkChanged(self.group, is_open=True)]
         while not isinstance(self._reported_events[-1], RoundOver):
-            self.wait_changed(
-                lambda _: not self._wanted.empty() or self._look() != self._reported_events, WATCH_S
-            )
-            if not self._wanted.empty():
+            self.wait_changed(lambda _: self._has_request_or_change(), WATCH_TIMEOUT_S)
+            if not self._round_requests.empty():
                 return
             before = self._reported_events
-            self._reported_events = self._look()
+            self._reported_events = self._state_as_events()
             for event in self._reported_events:
                 if event not in before:
-                    self._tell_agent(event)
+                    self._send_event(event)
 
-    def _look(self) -> list[RestartEvent]:
+    def _has_request_or_change(self) -> bool:
+        return not self._round_requests.empty() or self._state_as_events() != self._reported_events
+
+    def _state_as_events(self) -> list[RestartEvent]:
         """Describe the round's present state as events. If it is over, RoundOver comes last."""
-        news: list[RestartEvent] = [LinkChanged(self.group, self.is_open)]
+        events: list[RestartEvent] = [LinkChanged(self.group, self.is_open)]
         if self.closed is not None:
-            news.append(self._closed_event(self.closed))
+            events.append(self._closed_event(self.closed))
         try:
             if self.waiting > 0:
-                news.append(NodesWait(self.group))
+                events.append(NodesWait(self.group))
             if not self.is_in(self.round):
-                news.append(self._round_over_event())
+                events.append(self._round_over_event())
         except EverstepError as error:
             # The link has failed for good, so there will be no next round either.
-            news.append(RoundOver(self.group, str(error)))
-        return news
+            events.append(RoundOver(self.group, str(error)))
+        return events
 
     def _closed_event(self, closed: RendezvousClosed) -> Closed:
         return Closed(self.group, closed.reason, closed.was_spare, closed.exit_code)

@@ -18,12 +18,11 @@ from collections.abc import Callable, Iterable, Mapping
 from everstep.launcher.node_health import Finding, Subject
 from everstep.settings.spelling import OFF
 
-# The timeout of the user's `--health-check` command.
-CHECK_S = 120.0
+COMMAND_TIMEOUT_S = 120.0
 # If the command fails, at most this many bytes from the end of its output are logged.
 LOGGED_BYTES = 1 << 20
 # The verdict quotes fewer bytes, since the lighthouse keeps only 200 characters of a reason.
-OUTPUT_BYTES = 150
+QUOTED_BYTES = 150
 HOUR_S = 3600.0
 # The pause before a background check, and before a failed check is repeated. The resources of
 # processes that have just ended may not be free at once.
@@ -51,8 +50,8 @@ class NodeHealth:
         command: str,
         failures_max: int,
         environment: Mapping[str, str] | None = None,
-        find: Callable[[], Iterable[Finding]] = tuple,
-        on_ill: Callable[[str], None] = log.warning,
+        run_quick_checks: Callable[[], Iterable[Finding]] = lambda: (),
+        on_fault: Callable[[str], None] = log.warning,
         *,
         is_alone: bool = False,
         pause_s: float = PAUSE_S,
@@ -62,25 +61,24 @@ class NodeHealth:
         - `command` is run by /bin/sh. "" means no command. OFF also turns off the quick checks.
         - `failures_max` is the number of failures within an hour that excludes the node. With 0,
           failures never exclude it.
-        - `find` runs the quick checks. The default, `tuple`, finds nothing.
         - `is_alone` says that this is the job's only node.
-        - `on_ill` is called when a background check finds a fault.
+        - `on_fault` is called when a background check finds a fault.
         """
         self._command = command
         self._environment = environment
-        self._find = find
-        self._on_ill = on_ill
+        self._run_quick_checks = run_quick_checks
+        self._on_fault = on_fault
         self._pause_s = pause_s
         self._is_alone = is_alone
         self._failures_max = failures_max
-        self._failures: deque[float] = deque(maxlen=max(1, failures_max))
+        self._failure_times: deque[float] = deque(maxlen=max(1, failures_max))
         self._last_failure = ""
         self._lock = threading.Lock()
         self._must_check = command != OFF
         # Only one thread at a time makes the quick checks in the background.
         self._background_lock = threading.Lock()
         # True from the start of a background thread until that thread begins the quick checks.
-        self._is_due = False
+        self._is_background_check_pending = False
         # Clock and GPU faults of the first check, which are only logged. None before that check.
         self._tolerated: set[Finding] | None = None
         self._verdict = ""
@@ -88,7 +86,7 @@ class NodeHealth:
     def worker_failed(self, why: str) -> None:
         """Count a failure of a worker on this node. Call it only if the failure began here."""
         with self._lock:
-            self._failures.append(time.monotonic())
+            self._failure_times.append(time.monotonic())
             self._last_failure = why
             self._must_check = self._command != OFF
 
@@ -108,52 +106,57 @@ class NodeHealth:
         """Run the quick checks (now or on a thread) and the user's command. Return any fault."""
         is_first = self._tolerated is None
         if is_first and not self._is_alone:
-            if fault := self._find_lasting_faults():
+            if fault := self._find_persistent_faults():
                 return fault
-        elif not self._is_due:
-            self._is_due = True
+        elif not self._is_background_check_pending:
+            self._is_background_check_pending = True
             threading.Thread(
                 target=self._check_in_background, name="everstep-health", daemon=True
             ).start()
-        return _run(self._command, self._environment) if self._command else ""
+        return _run_command(self._command, self._environment) if self._command else ""
 
     def _has_failed_too_often(self) -> bool:
-        if self._failures_max == 0 or len(self._failures) < self._failures_max:
+        if self._failures_max == 0 or len(self._failure_times) < self._failures_max:
             return False
-        return time.monotonic() - self._failures[0] < HOUR_S
+        oldest_failure_at = self._failure_times[0]
+        return time.monotonic() - oldest_failure_at < HOUR_S
 
     def _check_in_background(self) -> None:
         with self._background_lock:
             time.sleep(self._pause_s)
-            self._is_due = False
-            if ill := self._find_lasting_faults():
-                self._on_ill(ill)
+            self._is_background_check_pending = False
+            if fault := self._find_persistent_faults():
+                self._on_fault(fault)
 
-    def _find_lasting_faults(self) -> str:
+    def _find_persistent_faults(self) -> str:
         """Describe the faults that the quick checks find twice, with a pause in between."""
         faulty = {finding.what for finding in self._find_faults()}
         if not faulty:
             return ""
         time.sleep(self._pause_s)
         # The texts may differ between the checks, as when a GPU's count of errors rises.
-        lasting = [f"{it.what}: {it.said}" for it in self._find_faults() if it.what in faulty]
-        return f"health check: {'; '.join(sorted(lasting))}" if lasting else ""
+        persistent = [
+            f"{finding.what}: {finding.detail}"
+            for finding in self._find_faults()
+            if finding.what in faulty
+        ]
+        return f"health check: {'; '.join(sorted(persistent))}" if persistent else ""
 
     def _find_faults(self) -> set[Finding]:
         """Make the quick checks once, and return the faults that count against this node."""
-        fatal = {finding for finding in self._find() if finding.is_fatal}
+        fatal = {finding for finding in self._run_quick_checks() if finding.is_fatal}
         if self._tolerated is None:
             self._tolerated = {
                 finding for finding in fatal if finding.subject in (Subject.CLOCK, Subject.ONE_GPU)
             }
             for finding in self._tolerated:
-                log.warning("%s: %s; %s", finding.what, finding.said, finding.remedy)
+                log.warning("%s: %s; %s", finding.what, finding.detail, finding.remedy)
         counted = fatal - self._tolerated
         # A clock's fault never counts, even if it appears or changes after the first check.
         return {finding for finding in counted if finding.subject is not Subject.CLOCK}
 
 
-def _run(command: str, environment: Mapping[str, str] | None) -> str:
+def _run_command(command: str, environment: Mapping[str, str] | None) -> str:
     """Run the user's command. Return what is wrong, or "" if it exits with 0."""
     with tempfile.TemporaryFile() as output:
         check = subprocess.Popen(
@@ -166,9 +169,9 @@ def _run(command: str, environment: Mapping[str, str] | None) -> str:
             start_new_session=True,
         )
         try:
-            how = f"exit code {check.wait(CHECK_S)}"
+            outcome = f"exit code {check.wait(COMMAND_TIMEOUT_S)}"
         except subprocess.TimeoutExpired:
-            how = f"no end within {CHECK_S:g} s"
+            outcome = f"no end within {COMMAND_TIMEOUT_S:g} s"
         # This ends the command if it still runs, and whatever it has left behind.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(check.pid, signal.SIGKILL)
@@ -179,7 +182,11 @@ def _run(command: str, environment: Mapping[str, str] | None) -> str:
         written = output.read()
         if written:
             log.warning(
-                "health check: %s; its output:\n%s", how, written.decode(errors="replace").rstrip()
+                "health check: %s; its output:\n%s",
+                outcome,
+                written.decode(errors="replace").rstrip(),
             )
-        said = " ".join(written[-OUTPUT_BYTES:].decode(errors="replace").split())
-        return f"health check: {how}: {said}" if said else f"health check: {how}"
+        output_end = " ".join(written[-QUOTED_BYTES:].decode(errors="replace").split())
+        return (
+            f"health check: {outcome}: {output_end}" if output_end else f"health check: {outcome}"
+        )

@@ -20,10 +20,10 @@ from everstep.link import pem_files
 from everstep.settings import spelling
 from everstep.settings.config import count_in
 
-ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TAINT = "everstep/excluded"
 CONDITION = "EverstepExcluded"
-REQUEST_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 # The maximum number of tries for an update that conflicts with another client's update of the node.
 TRIES_MAX = 5
 
@@ -46,10 +46,11 @@ class KubernetesNode:
 
         Raises ConfigError if the pod has no service account.
         """
-        if not (ACCOUNT / "token").is_file():
+        if not (SERVICE_ACCOUNT_DIR / "token").is_file():
             raise ConfigError(
-                f"--cordon-nodes needs a service account, and there is none in {ACCOUNT}: set "
-                "the pod's serviceAccountName, and `automountServiceAccountToken: true`"
+                "--cordon-nodes needs a service account, and there is none in "
+                f"{SERVICE_ACCOUNT_DIR}: set the pod's serviceAccountName, and "
+                "`automountServiceAccountToken: true`"
             )
         host = spelling.variable(environ, "KUBERNETES_SERVICE_HOST")
         port = count_in(environ, "KUBERNETES_SERVICE_PORT") or http.client.HTTPS_PORT
@@ -59,10 +60,10 @@ class KubernetesNode:
         """Set the taint, and then the condition. Raises OSError."""
         for _ in range(TRIES_MAX - 1):
             with contextlib.suppress(_Conflict):
-                self._mark(reason)
+                self._set_taint_and_condition(reason)
                 return
         # In the last try a conflict is raised to the caller.
-        self._mark(reason)
+        self._set_taint_and_condition(reason)
 
     def cordon_command(self, reason: str) -> str:  # noqa: ARG002
         """Return the command with which a person can set the taint. It leaves out the reason."""
@@ -72,8 +73,8 @@ class KubernetesNode:
         """Return the command that removes the taint. kubectl reads a final "-" as "remove"."""
         return shell_command("kubectl", "taint", "nodes", self.name, f"{TAINT}-")
 
-    def _mark(self, reason: str) -> None:
-        node, now = self._request("GET", "")
+    def _set_taint_and_condition(self, reason: str) -> None:
+        node, server_time = self._request("GET", "")
         taints = node["spec"].get("taints", [])
         if all(taint["key"] != TAINT for taint in taints):
             # A patch replaces the whole list of taints. With `resourceVersion`, the patch fails
@@ -86,38 +87,40 @@ class KubernetesNode:
             "status": "True",
             "reason": "ExcludedFromJob",
             "message": reason,
-            "lastHeartbeatTime": now,
-            "lastTransitionTime": now,
+            "lastHeartbeatTime": server_time,
+            "lastTransitionTime": server_time,
         }
         # Kubernetes merges conditions by their type, so the others stay.
         self._request("PATCH", "/status", {"status": {"conditions": [condition]}})
 
-    def _request(self, method: str, part: str, patch: object = None) -> tuple[dict[str, Any], str]:
+    def _request(
+        self, method: str, subresource: str, patch: object = None
+    ) -> tuple[dict[str, Any], str]:
         """Send one request, and return the node object and the server's time.
 
         The local time is not used, since a wrong clock may be why this node is excluded.
         """
         # Kubernetes renews the token in this file, so it is read for each request.
-        token = (ACCOUNT / "token").read_text(encoding="utf-8").strip()
+        token = (SERVICE_ACCOUNT_DIR / "token").read_text(encoding="utf-8").strip()
         headers = {
             "Authorization": f"Bearer {token}",
             "Content-Type": "application/strategic-merge-patch+json",
         }
-        path = f"/api/v1/nodes/{quote(self.name, safe='')}{part}"
-        tls = pem_files.trusting(str(ACCOUNT / "ca.crt"))
+        path = f"/api/v1/nodes/{quote(self.name, safe='')}{subresource}"
+        tls = pem_files.trusting(str(SERVICE_ACCOUNT_DIR / "ca.crt"))
         connection = http.client.HTTPSConnection(
-            self.host, self.port, timeout=REQUEST_S, context=tls
+            self.host, self.port, timeout=REQUEST_TIMEOUT_S, context=tls
         )
         try:
             with contextlib.closing(connection):
                 connection.request(method, path, json.dumps(patch) if patch else None, headers)
                 response = connection.getresponse()
                 answer: dict[str, Any] = json.loads(response.read())
-            now = email.utils.parsedate_to_datetime(response.headers["Date"])
+            server_time = email.utils.parsedate_to_datetime(response.headers["Date"])
         except (http.client.HTTPException, ValueError) as error:
             raise OSError(f"what answers at {self.host} is no API server: {error!r}") from error
         if response.status == http.client.CONFLICT:
             raise _Conflict(answer.get("message"))
         if response.status != http.client.OK:
             raise OSError(answer.get("message") or response.reason)
-        return answer, now.strftime("%Y-%m-%dT%H:%M:%SZ")
+        return answer, server_time.strftime("%Y-%m-%dT%H:%M:%SZ")

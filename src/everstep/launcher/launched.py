@@ -28,7 +28,7 @@ _PLACEMENT_OPTIONS = (
     "config",
 )
 # If the name of a script's option matches this, its value is hidden.
-_SECRET = re.compile(
+_SECRET_NAME = re.compile(
     r"-*((.*[-_.])?((hf|hub|auth|access|api)[-_]token|secret|password|(api|secret)[-_]?key)|token)",
     re.IGNORECASE,
 )
@@ -47,13 +47,13 @@ def launched(settings: JobSettings, group: str) -> Launched:
 
 def script_line(settings: JobSettings) -> str:
     """Return the script and its arguments, with SECRET in place of values that look secret."""
-    # `settings.said` holds the parsed options and arguments of `everstep run`.
-    words = [settings.said.script]
-    for argument in settings.said.script_args:
+    words = [settings.options.script]
+    for argument in settings.options.script_args:
         name, equals, _ = argument.partition("=")
-        if words[-1].startswith("-") and _SECRET.fullmatch(words[-1]):
+        previous = words[-1]
+        if previous.startswith("-") and _SECRET_NAME.fullmatch(previous):
             words.append("SECRET")
-        elif equals and _SECRET.fullmatch(name):
+        elif equals and _SECRET_NAME.fullmatch(name):
             words.append(f"{name}=SECRET")
         else:
             words.append(argument)
@@ -62,24 +62,22 @@ def script_line(settings: JobSettings) -> str:
 
 def _for_one_group(settings: JobSettings, group: str) -> Advice:
     """Return the beginning of a command that starts only this one of the node's groups."""
-    place = option_words(
+    placement = option_words(
         rdzv_id=settings.job_id,
         replica_group_id=group,
         nproc_per_node=settings.node.local_world_size,
         max_restarts="auto" if settings.has_automatic_restarts else None,
     )
-    without = (
-        (*_PLACEMENT_OPTIONS, "max_restarts")
-        if settings.has_automatic_restarts
-        else _PLACEMENT_OPTIONS
-    )
-    others = shell_command(*_given_options(settings, without))
+    without: tuple[str, ...] = _PLACEMENT_OPTIONS
+    if settings.has_automatic_restarts:
+        without += ("max_restarts",)
+    other_options = shell_command(*_given_options(settings, without))
     devices = ""
     if settings.devices:
-        own = settings.devices[settings.replica_groups.index(group)]
-        devices = f"CUDA_VISIBLE_DEVICES={shell_command(','.join(own))} "
+        group_devices = settings.devices[settings.replica_groups.index(group)]
+        devices = f"CUDA_VISIBLE_DEVICES={shell_command(','.join(group_devices))} "
     # The code that shows the command inserts options such as `--lighthouse` between these strings.
-    return f"{devices}everstep run ", f" {place} {others}".rstrip()
+    return f"{devices}everstep run ", f" {placement} {other_options}".rstrip()
 
 
 def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]:
@@ -89,12 +87,12 @@ def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]
     """
     words = []
     for option in OPTIONS:
-        if option.is_secret or option.name in without or not settings.said.is_given(option.name):
+        if option.is_secret or option.name in without or not settings.options.is_given(option.name):
             continue
-        # This is the value as the user wrote it, before it was parsed.
-        written = settings.said.said(option.name).value
+        written = settings.options.raw(option.name).value
         if option.is_switch:
-            words += [option.flag] if getattr(settings.said, option.name) else []
+            if getattr(settings.options, option.name):
+                words.append(option.flag)
         # Lists and tables are skipped. They can only come from a file, which the command names too.
         elif isinstance(written, str) and written.startswith("-"):
             words.append(f"{option.flag}={written}")

@@ -10,7 +10,7 @@ import sys
 
 TEXT_CHARS_MAX = 200
 # Gloo raises a plain RuntimeError, so only its text tells what has happened.
-_OF_GLOO = re.compile(
+_GLOO_PEER_LOST = re.compile(
     r"gloo/transport/.*(Connection closed by peer|Connection reset by peer).*?(?=\. |$)"
 )
 
@@ -21,8 +21,8 @@ def line_for_lost_peer(error: BaseException) -> str:
     group_failed = getattr(sys.modules.get("everstep.errors"), "GroupFailed", None)
     if group_failed is not None and isinstance(error, group_failed):
         return f"everstep: this rank ends: {error}\n"
-    found = _OF_GLOO.search(str(error)) if isinstance(error, RuntimeError) else None
+    found = _GLOO_PEER_LOST.search(str(error)) if isinstance(error, RuntimeError) else None
     if found is None:
         return ""
-    what = found.string[found.start(1) : found.end()][:TEXT_CHARS_MAX]
-    return f"everstep: this rank ends, because another rank is gone ({what})\n"
+    reason = found.string[found.start(1) : found.end()][:TEXT_CHARS_MAX]
+    return f"everstep: this rank ends, because another rank is gone ({reason})\n"

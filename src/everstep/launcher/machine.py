@@ -15,7 +15,7 @@ from pathlib import Path
 from everstep.settings.config import is_loopback
 
 # The timeout of the subprocess that imports torch and asks it for the CPUs near each GPU.
-IMPORT_S = 600.0
+IMPORT_TIMEOUT_S = 600.0
 # `is_this_host` needs a port to connect a UDP socket to. Any will do, since nothing is sent.
 PROBE_PORT = 9
 
@@ -99,10 +99,15 @@ def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int
     command = [sys.executable, "-c", code]
     why = "torch sees no GPU here"
     try:
-        done = subprocess.run(
-            command, env=dict(environ), capture_output=True, text=True, timeout=IMPORT_S, check=True
+        result = subprocess.run(
+            command,
+            env=dict(environ),
+            capture_output=True,
+            text=True,
+            timeout=IMPORT_TIMEOUT_S,
+            check=True,
         )
-        if found := tuple(map(frozenset, json.loads(done.stdout))):
+        if found := tuple(map(frozenset, json.loads(result.stdout))):
             return found
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
         why = str(error.stderr or error).strip().splitlines()[-1]

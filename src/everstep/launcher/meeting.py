@@ -19,16 +19,16 @@ from everstep.core.types import host_and_port, joined
 from everstep.errors import ConfigError
 from everstep.launcher.machine import Machine
 from everstep.launcher.option_kinds import AUTO
-from everstep.launcher.options import COMMAND_LINE, Values
+from everstep.launcher.options import ParsedOptions
 from everstep.settings import addresses
 from everstep.settings.config import is_ipv6, is_loopback, lighthouse_url
-from everstep.settings.spelling import FLAG, bare
+from everstep.settings.spelling import FLAG, unquoted
 
 # With the static backend the given port belongs to the workers' store, as under torchrun. The
-# lighthouse listens on that port minus PORT_DISTANCE, or plus if the port is 20000 or less.
+# lighthouse listens on that port minus PORT_DISTANCE, or plus if the port is a low one.
 PORT_DISTANCE = 10_000
-# The default port of each rendezvous backend.
-PORTS = {"static": 29500, "c10d": 29400, "everstep": 29520}
+LOW_PORT_MAX = 20_000
+DEFAULT_PORTS = {"static": 29500, "c10d": 29400, "everstep": 29520}
 # With fewer nodes, no majority is left when one has died.
 FAILOVER_NODES_MIN = 3
 
@@ -70,161 +70,180 @@ class Meeting:
 ALONE = Meeting(hosts_lighthouse=True, is_alone=True)
 
 
-def where_to_meet(values: Values, node_rank: int | None, machine: Machine) -> Meeting:
+def where_to_meet(options: ParsedOptions, node_rank: int | None, machine: Machine) -> Meeting:
     """Return where this node meets the others.
 
     Raises ConfigError if the options contradict each other, or name no place.
     """
-    if values.failover and values.no_failover and _are_given_alike(values):
+    if options.failover and options.no_failover and _have_equal_precedence(options):
         raise ConfigError(
-            f"{values.named('failover')} and {values.named('no_failover')} contradict each other; "
-            "give one"
+            f"{options.named('failover')} and {options.named('no_failover')} contradict each "
+            "other; give one"
         )
-    first, *others = _endpoints(values)
-    meeting = _meeting_at(values, first, node_rank, machine)
+    first, *others = _endpoints(options)
+    meeting = _meeting_at(options, first, node_rank, machine)
     # Failover does not apply to a lone node, or to a lighthouse that runs outside of the agents.
     # For such a lighthouse, `lighthouse_port` stays 0.
     if not meeting.lighthouse_port or meeting.is_alone:
         if others:
             raise ConfigError(
-                f"{values.named('rdzv_endpoint')} names several nodes, and this job has only one: "
+                f"{options.named('rdzv_endpoint')} names several nodes, and this job has only one: "
                 "give --nnodes, or one address"
             )
         return meeting
     assert meeting.lighthouse is not None
     endpoints = (meeting.lighthouse.removeprefix("http://"), *others)
-    is_host = FLAG.of(values.rdzv_conf.get("is_host") or "1", "--rdzv-conf is_host")
-    own = [each for each in others if is_host and machine.is_here(host_and_port(each)[0])]
+    is_host = FLAG.parse(options.rdzv_conf.get("is_host") or "1", "--rdzv-conf is_host")
+    own_endpoints = [endpoints[0]] if meeting.hosts_lighthouse else []
+    if is_host:
+        own_endpoints += [other for other in others if machine.is_here(host_and_port(other)[0])]
     return replace(
         meeting,
         endpoints=endpoints,
-        own_endpoints=(endpoints[0], *own) if meeting.hosts_lighthouse else tuple(own),
-        failover=_failover(values, has_several_endpoints=bool(others)),
+        own_endpoints=tuple(own_endpoints),
+        failover=_failover(options, has_several_endpoints=bool(others)),
     )
 
 
-def _are_given_alike(values: Values) -> bool:
+def _have_equal_precedence(options: ParsedOptions) -> bool:
     """Return whether --failover and --no-failover are both on the command line, or neither is.
 
     If only one of them is on the command line, that one wins.
     """
-    return (values.origin("failover") == COMMAND_LINE) == (
-        values.origin("no_failover") == COMMAND_LINE
-    )
+    return options.is_on_command_line("failover") == options.is_on_command_line("no_failover")
 
 
-def _failover(values: Values, *, has_several_endpoints: bool) -> Failover:
-    if values.failover and (not values.no_failover or values.origin("failover") == COMMAND_LINE):
+def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failover:
+    if options.failover and (not options.no_failover or options.is_on_command_line("failover")):
         return Failover.ON
     # The option may also be given with a false value, as in EVERSTEP_FAILOVER=0.
-    if values.no_failover or values.is_given("failover"):
+    if options.no_failover or options.is_given("failover"):
         if has_several_endpoints:
             raise ConfigError(
-                f"{values.named('rdzv_endpoint')} names several nodes, which needs failover: give "
+                f"{options.named('rdzv_endpoint')} names several nodes, which needs failover: give "
                 "one address, or leave failover on"
             )
         return Failover.OFF
     if has_several_endpoints:
         return Failover.ON
-    # `has_groups` means groups given by number or name, not `auto`. `nnodes` is (minimum, maximum).
-    if values.has_groups or values.nnodes[1] < FAILOVER_NODES_MIN:
+    if options.has_groups or options.max_nodes < FAILOVER_NODES_MIN:
         return Failover.OFF
-    return Failover.ON if values.replica_groups == AUTO else Failover.IF_REGROUPED
+    return Failover.ON if options.replica_groups == AUTO else Failover.IF_REGROUPED
 
 
-def _endpoints(values: Values) -> list[str]:
+def _endpoints(options: ParsedOptions) -> list[str]:
     """Return `--rdzv-endpoint`, or each HOST:PORT of it if it names several nodes."""
-    text = values.rdzv_endpoint
-    if "," not in text or "://" in text or values.lighthouse:
+    text = options.rdzv_endpoint
+    if "," not in text or "://" in text or options.lighthouse:
         return [text]
-    name = values.named("rdzv_endpoint")
-    if values.rdzv_backend not in ("c10d", "everstep"):
+    name = options.named("rdzv_endpoint")
+    if options.rdzv_backend not in ("c10d", "everstep"):
         raise ConfigError(f"{name} names several nodes: give --rdzv-backend c10d too")
-    entries = [bare(entry) for entry in text.removesuffix(",").split(",")]
+    entries = [unquoted(entry) for entry in text.removesuffix(",").split(",")]
     if any(entry.isdecimal() for entry in entries):
         raise ConfigError(f"{name}={text}: write a host before each port")
-    found = [addresses.ADDRESS.of(entry, name) for entry in entries]
+    parsed = [addresses.ADDRESS.parse(entry, name) for entry in entries]
     # A port that is written once applies to all hosts: `node0,node1:29400`.
-    ports = [each.port for each in found if each.port is not None] or [PORTS[values.rdzv_backend]]
+    ports = [address.port for address in parsed if address.port is not None]
+    default_port = ports[-1] if ports else DEFAULT_PORTS[options.rdzv_backend]
     if 0 in ports:
         raise ConfigError("port 0 is for a single node; give the port that all nodes use")
-    if len({is_loopback(each.host) for each in found}) > 1:
+    are_loopback = [is_loopback(address.host) for address in parsed]
+    if any(are_loopback) and not all(are_loopback):
         raise ConfigError(
             f"{name}={text} names this machine by a loopback address, at which no other node "
             "reaches it: give its name in the network"
         )
-    hosts = ["127.0.0.1" if each.host == "localhost" else each.host.lower() for each in found]
-    pairs = zip(hosts, found, strict=True)
-    return list(dict.fromkeys(joined((host, each.port or ports[-1])) for host, each in pairs))
+    hosts = [
+        "127.0.0.1" if address.host == "localhost" else address.host.lower() for address in parsed
+    ]
+    endpoints = [
+        joined((host, address.port or default_port))
+        for host, address in zip(hosts, parsed, strict=True)
+    ]
+    return list(dict.fromkeys(endpoints))
 
 
-def _meeting_at(values: Values, endpoint: str, node_rank: int | None, machine: Machine) -> Meeting:
+def _meeting_at(
+    options: ParsedOptions, endpoint: str, node_rank: int | None, machine: Machine
+) -> Meeting:
     """Return the meeting without failover, where `endpoint` stands for `--rdzv-endpoint`."""
-    backend = values.rdzv_backend
-    nodes_max = values.nnodes[1]
-    if backend not in PORTS:
+    backend = options.rdzv_backend
+    nodes_max = options.max_nodes
+    if backend not in DEFAULT_PORTS:
         raise ConfigError(
-            f"{values.named('rdzv_backend')}={backend} is not supported; use one of "
-            f"{', '.join(PORTS)}, or run `everstep lighthouse` and give --lighthouse HOST:PORT"
+            f"{options.named('rdzv_backend')}={backend} is not supported; use one of "
+            f"{', '.join(DEFAULT_PORTS)}, or run `everstep lighthouse` and give --lighthouse "
+            "HOST:PORT"
         )
     is_static = backend == "static"
-    if values.lighthouse:
-        found = Meeting(lighthouse=lighthouse_url(values.lighthouse, values.named("lighthouse")))
-        if backend == "everstep" and endpoint and lighthouse_url(endpoint) != found.lighthouse:
-            raise ConfigError(
-                f"{values.named('lighthouse')} and --rdzv-endpoint are two lighthouses; give one "
-                "of them"
-            )
-        is_first = nodes_max == 1 or (node_rank == 0 and values.is_given("master_addr"))
-        if is_static and is_first and values.is_given("master_port") and not values.has_groups:
-            # The store keeps the given port, since the script may rely on it.
-            return replace(found, store=_address(values, ""))
-        return found
-    has_address = bool(endpoint) or values.is_given("master_port")
-    if values.standalone or (is_static and nodes_max == 1 and not has_address):
+    if options.lighthouse:
+        return _at_given_lighthouse(options, endpoint, node_rank)
+    has_address = bool(endpoint) or options.is_given("master_port")
+    if options.standalone or (is_static and nodes_max == 1 and not has_address):
         if nodes_max > 1:
             raise ConfigError(
-                f"{values.named('standalone')} is one node, and {values.named('nnodes')} asks for "
-                f"{nodes_max}; leave one of them out"
+                f"{options.named('standalone')} is one node, and {options.named('nnodes')} asks "
+                f"for {nodes_max}; leave one of them out"
             )
         return ALONE
     if endpoint.lower().startswith(("http://", "https://")):
-        return Meeting(lighthouse=lighthouse_url(endpoint, values.named("rdzv_endpoint")))
+        return Meeting(lighthouse=lighthouse_url(endpoint, options.named("rdzv_endpoint")))
     if not is_static and not endpoint and nodes_max > 1:
         raise ConfigError(
             f"--rdzv-backend={backend} needs --rdzv-endpoint=HOST:PORT, the same on every node"
         )
-    host, port = _address(values, endpoint)
+    host, port = _address(options, endpoint)
     if is_static:
-        return _static_meeting(values, node_rank, machine, host, port)
-    if word := values.rdzv_conf.get("is_host"):
-        hosts = FLAG.of(word, "--rdzv-conf is_host")
-        return _at_an_agent(values, host, port, hosts=hosts, only_if_free=False)
-    return _at_an_agent(values, host, port, hosts=machine.is_here(host), only_if_free=True)
+        return _static_meeting(options, node_rank, machine, host, port)
+    if is_host_text := options.rdzv_conf.get("is_host"):
+        is_host = FLAG.parse(is_host_text, "--rdzv-conf is_host")
+        return _at_an_agent(options, host, port, is_host=is_host, only_if_free=False)
+    return _at_an_agent(options, host, port, is_host=machine.is_here(host), only_if_free=True)
+
+
+def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int | None) -> Meeting:
+    """Return the meeting at the lighthouse that `--lighthouse` names."""
+    backend = options.rdzv_backend
+    assert options.lighthouse is not None
+    meeting = Meeting(lighthouse=lighthouse_url(options.lighthouse, options.named("lighthouse")))
+    if backend == "everstep" and endpoint and lighthouse_url(endpoint) != meeting.lighthouse:
+        raise ConfigError(
+            f"{options.named('lighthouse')} and --rdzv-endpoint are two lighthouses; give one "
+            "of them"
+        )
+    is_first_node = options.max_nodes == 1 or (node_rank == 0 and options.is_given("master_addr"))
+    has_store_port = backend == "static" and options.is_given("master_port")
+    if is_first_node and has_store_port and not options.has_groups:
+        # The store keeps the given port, since the script may rely on it.
+        return replace(meeting, store=_address(options, endpoint=""))
+    return meeting
 
 
 def _static_meeting(
-    values: Values, node_rank: int | None, machine: Machine, host: str, port: int
+    options: ParsedOptions, node_rank: int | None, machine: Machine, host: str, port: int
 ) -> Meeting:
     """Return the meeting of the static backend, whose `port` is that of the workers' store."""
-    is_one_node = values.nnodes[1] == 1
-    if is_one_node and not values.has_groups:
+    is_one_node = options.max_nodes == 1
+    if is_one_node and not options.has_groups:
         return replace(ALONE, store=(host, port))
-    hosts = machine.is_here(host) if node_rank is None else node_rank == 0
-    lighthouse_port = port - PORT_DISTANCE if port > 2 * PORT_DISTANCE else port + PORT_DISTANCE
-    found = _at_an_agent(values, host, lighthouse_port, hosts=hosts, only_if_free=node_rank is None)
+    is_host = machine.is_here(host) if node_rank is None else node_rank == 0
+    lighthouse_port = port - PORT_DISTANCE if port > LOW_PORT_MAX else port + PORT_DISTANCE
+    meeting = _at_an_agent(
+        options, host, lighthouse_port, is_host=is_host, only_if_free=node_rank is None
+    )
     return replace(
-        found,
-        is_alone=hosts and is_one_node and is_loopback(host),
-        store=(host, port) if hosts and not values.has_groups else None,
+        meeting,
+        is_alone=is_host and is_one_node and is_loopback(host),
+        store=(host, port) if is_host and not options.has_groups else None,
     )
 
 
 def _at_an_agent(
-    values: Values, host: str, port: int, *, hosts: bool, only_if_free: bool
+    options: ParsedOptions, host: str, port: int, *, is_host: bool, only_if_free: bool
 ) -> Meeting:
-    """Return the Meeting for a lighthouse in an agent. `hosts` is True if this agent runs it."""
-    is_alone = hosts and values.nnodes[1] == 1 and not values.has_groups
+    """Return the Meeting for a lighthouse that runs in one of the job's agents."""
+    is_alone = is_host and options.max_nodes == 1 and not options.has_groups
     if port == 0 and is_alone:
         return ALONE
     if port == 0:
@@ -234,8 +253,8 @@ def _at_an_agent(
         host = "127.0.0.1"
     return Meeting(
         lighthouse=lighthouse_url(joined((host, port))),
-        hosts_lighthouse=hosts,
-        hosts_only_if_free=hosts and only_if_free,
+        hosts_lighthouse=is_host,
+        hosts_only_if_free=is_host and only_if_free,
         lighthouse_bind=_address_to_bind(host),
         lighthouse_port=port,
         is_alone=is_alone,
@@ -249,18 +268,18 @@ def _address_to_bind(host: str) -> str:
     return "::" if is_ipv6(host) else "0.0.0.0"
 
 
-def _address(values: Values, endpoint: str) -> tuple[str, int]:
+def _address(options: ParsedOptions, endpoint: str) -> tuple[str, int]:
     """Return the host and port of `endpoint`.
 
     If that is empty, the static backend uses `--master-addr` and `--master-port`, and any other
     backend uses localhost.
     """
-    default_port = PORTS[values.rdzv_backend]
+    default_port = DEFAULT_PORTS[options.rdzv_backend]
     if endpoint:
-        host, port = addresses.ADDRESS.of(endpoint, values.named("rdzv_endpoint"))
-    elif values.rdzv_backend == "static":
-        host = addresses.HOST.of(values.master_addr, values.named("master_addr"))
-        port = values.master_port
+        host, port = addresses.ADDRESS.parse(endpoint, options.named("rdzv_endpoint"))
+    elif options.rdzv_backend == "static":
+        host = addresses.HOST.parse(options.master_addr, options.named("master_addr"))
+        port = options.master_port
     else:
         host = "localhost"
         port = None

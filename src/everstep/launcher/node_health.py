@@ -22,20 +22,21 @@ from everstep.link.dial import LinkTarget
 from everstep.link.operate import connect, request
 
 # With less free space than this, the finding recommends a remedy.
-SHARED_MEMORY_MIB = 1024
-DISK_MIB = 1024
+SHARED_MEMORY_MIB_MIN = 1024
+DISK_MIB_MIN = 1024
+MIB = 1 << 20
 PROBE_BYTES = 4096
-FULL = (errno.ENOSPC, errno.EDQUOT)
-BROKEN = (errno.EIO, errno.EROFS)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+DISK_BROKEN_ERRNOS = (errno.EIO, errno.EROFS)
 
-# The tolerated clock skew. It includes one second for the resolution of HTTP's Date header.
-CLOCK_S = 3.0
+# This includes one second for the resolution of HTTP's Date header.
+CLOCK_SKEW_TOLERATED_S = 3.0
 # A larger skew is fatal, since it also affects certificate checks and file timestamps.
-CLOCK_BROKEN_S = 60.0
-CLOCK_WAIT_S = 10.0
+CLOCK_SKEW_FATAL_S = 60.0
+CLOCK_REQUEST_TIMEOUT_S = 10.0
 
-# The timeout of nvidia-smi. Without persistence mode it must start the driver first.
-GPU_WAIT_S = 60.0
+# Without persistence mode nvidia-smi must start the driver first.
+NVIDIA_SMI_TIMEOUT_S = 60.0
 GPU_FIELDS = "index,name,ecc.errors.uncorrected.volatile.total,clocks_throttle_reasons.hw_slowdown"
 
 
@@ -50,10 +51,10 @@ class Subject(enum.Enum):
 
 @dataclasses.dataclass(frozen=True)
 class Finding:
-    """The result of one check. People read it as "`what`: `said`"."""
+    """The result of one check. People read it as "`what`: `detail`"."""
 
     what: str
-    said: str
+    detail: str
     # What the operator should do. It is empty if all is well.
     remedy: str = ""
     # True if a job would not run on this machine, or not for long.
@@ -61,7 +62,7 @@ class Finding:
     subject: Subject = Subject.OTHER
 
 
-def quick(devices: Sequence[str], target: LinkTarget) -> Iterator[Finding]:
+def quick_checks(devices: Sequence[str], target: LinkTarget) -> Iterator[Finding]:
     """Run the agent's quick checks. `devices` are its workers' GPUs, `target` its lighthouse."""
     if (found := clock(target)) is not None:
         yield found
@@ -73,14 +74,16 @@ def quick(devices: Sequence[str], target: LinkTarget) -> Iterator[Finding]:
 
 def shared_memory() -> Finding:
     """Check /dev/shm. Only a full one is fatal, since it breaks DataLoaders and NCCL."""
-    free, error = _probe_free_space("/dev/shm")
+    free_mib, error = _probe_free_space("/dev/shm")
     remedy = ""
-    if free < SHARED_MEMORY_MIB:
+    if free_mib < SHARED_MEMORY_MIB_MIN:
         remedy = (
             "DataLoader's workers need more: `docker run --shm-size=8g`, or a memory volume on "
             "/dev/shm in Kubernetes"
         )
-    return Finding("shared memory", f"{free} MiB free", remedy, is_fatal=error in FULL)
+    return Finding(
+        "shared memory", f"{free_mib} MiB free", remedy, is_fatal=error in DISK_FULL_ERRNOS
+    )
 
 
 def disk() -> Finding:
@@ -88,14 +91,16 @@ def disk() -> Finding:
     try:
         folder = tempfile.gettempdir()
     except OSError as no_folder:
-        said = str(no_folder.strerror)
-        return Finding("disk", said, "free space there, or set TMPDIR", is_fatal=True)
-    free, error = _probe_free_space(folder)
+        detail = str(no_folder.strerror)
+        return Finding("disk", detail, "free space there, or set TMPDIR", is_fatal=True)
+    free_mib, error = _probe_free_space(folder)
     if error:
-        said = f"{folder} cannot be written: {os.strerror(error)}"
-        return Finding("disk", said, "free space there, or set TMPDIR", is_fatal=error in BROKEN)
-    remedy = "free space there" if free < DISK_MIB else ""
-    return Finding("disk", f"{free} MiB free in {folder}", remedy)
+        detail = f"{folder} cannot be written: {os.strerror(error)}"
+        return Finding(
+            "disk", detail, "free space there, or set TMPDIR", is_fatal=error in DISK_BROKEN_ERRNOS
+        )
+    remedy = "free space there" if free_mib < DISK_MIB_MIN else ""
+    return Finding("disk", f"{free_mib} MiB free in {folder}", remedy)
 
 
 def _probe_free_space(folder: str) -> tuple[int, int]:
@@ -104,7 +109,7 @@ def _probe_free_space(folder: str) -> tuple[int, int]:
         with tempfile.TemporaryFile(dir=folder) as file:
             file.write(bytes(PROBE_BYTES))
             file.flush()
-        return shutil.disk_usage(folder).free >> 20, 0
+        return shutil.disk_usage(folder).free // MIB, 0
     except OSError as error:
         return 0, error.errno or errno.EIO
 
@@ -112,9 +117,11 @@ def _probe_free_space(folder: str) -> tuple[int, int]:
 def clock(target: LinkTarget) -> Finding | None:
     """Compare this machine's clock with the lighthouse's. Return None if the request fails."""
     try:
-        with contextlib.closing(connect(target, target.urls[0], CLOCK_WAIT_S)) as connection:
+        with contextlib.closing(
+            connect(target, target.urls[0], CLOCK_REQUEST_TIMEOUT_S)
+        ) as connection:
             date = request(connection, target, "GET", "/healthz", "read").headers["Date"]
-        apart_s = abs(time.time() - email.utils.parsedate_to_datetime(date).timestamp())
+        skew_s = abs(time.time() - email.utils.parsedate_to_datetime(date).timestamp())
     except (
         OSError,
         http.client.HTTPException,
@@ -125,13 +132,15 @@ def clock(target: LinkTarget) -> Finding | None:
     ):
         return None
     remedy = ""
-    if apart_s > CLOCK_S:
+    if skew_s > CLOCK_SKEW_TOLERATED_S:
         remedy = (
             "synchronize both clocks (chrony, ntp): logs of different machines will not fit "
             "together"
         )
-    said = f"{apart_s:.0f} s from the lighthouse's"
-    return Finding("clock", said, remedy, is_fatal=apart_s > CLOCK_BROKEN_S, subject=Subject.CLOCK)
+    detail = f"{skew_s:.0f} s from the lighthouse's"
+    return Finding(
+        "clock", detail, remedy, is_fatal=skew_s > CLOCK_SKEW_FATAL_S, subject=Subject.CLOCK
+    )
 
 
 def gpus(devices: Sequence[str] = ()) -> Iterator[Finding]:
@@ -142,7 +151,7 @@ def gpus(devices: Sequence[str] = ()) -> Iterator[Finding]:
         query.append(f"--id={','.join(devices)}")
     try:
         answer = subprocess.run(
-            query, capture_output=True, text=True, timeout=GPU_WAIT_S, check=False
+            query, capture_output=True, text=True, timeout=NVIDIA_SMI_TIMEOUT_S, check=False
         )
     except OSError:
         # This machine has no nvidia-smi.
@@ -168,11 +177,11 @@ def _one_gpu(row: str) -> Finding:
     index, name, errors, slowdown = (cell.strip() for cell in row.split(","))
     # A GPU without error-correcting memory reports "[N/A]" in place of a count.
     is_broken = errors.isdigit() and int(errors) > 0
-    said = name
+    detail = name
     remedy = ""
     if is_broken:
-        said = f"{name}, {errors} memory errors that were not corrected"
+        detail = f"{name}, {errors} memory errors that were not corrected"
         remedy = "keep this machine out of jobs, and have the GPU checked"
     elif slowdown == "Active":
         remedy = "it is slowed down: look at its cooling and power"
-    return Finding(f"GPU {index}", said, remedy, is_fatal=is_broken, subject=Subject.ONE_GPU)
+    return Finding(f"GPU {index}", detail, remedy, is_fatal=is_broken, subject=Subject.ONE_GPU)

@@ -34,11 +34,11 @@ from everstep.link.notify import Notification, Sender, explained, page_line
 from everstep.link.operate import due_alarms
 
 # How long the lighthouse may be unreachable (it may be restarting) before a notification is sent.
-GONE_S = 30.0
-REQUEST_S = 5.0
+OUTAGE_GRACE_S = 30.0
+REQUEST_TIMEOUT_S = 5.0
 # When no group trains any more, this is how long an exiting agent waits for the others to end too.
-OTHERS_S = 10.0
-LOOK_S = 0.2
+JOB_END_TIMEOUT_S = 10.0
+JOB_END_POLL_S = 0.2
 
 log = logging.getLogger("everstep.notify")
 
@@ -53,24 +53,23 @@ class Notifier:
         self, settings: JobSettings, target: LinkTarget, *, hosted: Callable[[], Hosted | None]
     ) -> None:
         self._settings = settings
-        self._target = dataclasses.replace(target, connect_timeout_s=REQUEST_S)
+        self._target = dataclasses.replace(target, connect_timeout_s=REQUEST_TIMEOUT_S)
         self._hosted = hosted
-        self._asker = secrets.token_hex(8)
+        self._agent_id = secrets.token_hex(8)
         self._sender = Sender(settings.notify) if settings.notify is not None else None
         self._is_ending = threading.Event()
         self._thread = threading.Thread(target=self._run, name="everstep-alarms", daemon=True)
         # The lighthouse's latest answer. It is kept during an outage, for its turn and its summary.
-        self._answer: Answer | None = None
-        # `time.monotonic()` when the lighthouse stopped answering, and the latest error.
-        self._gone_since: float | None = None
-        self._why_gone = ""
-        # `time.monotonic()` when this agent last sent a notification of an outage.
-        self._told_gone_at: float | None = None
+        self._last_answer: Answer | None = None
+        # These times are on the monotonic clock.
+        self._outage_since: float | None = None
+        self._outage_reported_at: float | None = None
+        self._last_error = ""
         # The exit code and the reason of the group that ended last on this node.
-        self._code: int | None = None
+        self._exit_code: int | None = None
         self._why_ended = ""
-        # Whether the lighthouse knows that the group has ended. If so, another agent can notify.
-        self._is_end_known = False
+        # If this is True, another agent can send the notification.
+        self._lighthouse_knows_end = False
 
     @contextlib.contextmanager
     def running(self) -> Iterator["Notifier"]:
@@ -91,49 +90,51 @@ class Notifier:
         finally:
             self._is_ending.set()
             self._thread.join()
-            self._ask_at_end()
+            self._poll_at_end()
             self._sender.close()
 
     def follow(self, target: LinkTarget) -> None:
         """Poll the lighthouse at this address from now on."""
-        self._target = dataclasses.replace(target, connect_timeout_s=REQUEST_S)
+        self._target = dataclasses.replace(target, connect_timeout_s=REQUEST_TIMEOUT_S)
 
     def group_ended(self, code: int, why: str, *, is_known: bool) -> None:
         """Record how a group has ended on this node. `is_known` is True if the lighthouse knows."""
-        self._code = code
+        self._exit_code = code
         self._why_ended = why
-        self._is_end_known = is_known
+        self._lighthouse_knows_end = is_known
 
     def _run(self) -> None:
-        while not self._is_ending.wait(self._answer.again_s if self._answer else ASK_S):
-            self._ask(is_last=False)
-            self._tell_if_gone()
+        while not self._is_ending.wait(self._last_answer.again_s if self._last_answer else ASK_S):
+            self._poll(is_last=False)
+            self._report_outage_if_due()
 
-    def _ask(self, *, is_last: bool) -> bool:
+    def _poll(self, *, is_last: bool) -> bool:
         """Send the alarms that are due, and return whether the lighthouse has answered."""
         assert self._settings.notify is not None
         ask = Ask(
             receiver=self._settings.notify.digest,
-            asker=self._asker,
-            goodput_min=self._settings.said.notify_goodput,
-            is_beside_lighthouse=self._is_beside_lighthouse(),
+            asker=self._agent_id,
+            goodput_min=self._settings.options.notify_goodput,
+            is_beside_lighthouse=self._hosts_lighthouse(),
             is_voter=self._is_voter(),
             is_last=is_last,
         )
-        turn_before = self._answer.turn if self._answer is not None else None
+        turn_before = self._last_answer.turn if self._last_answer is not None else None
         try:
-            self._answer = due_alarms(self._target, ask)
+            self._last_answer = due_alarms(self._target, ask)
         except EverstepError as error:
-            self._note_failure(error)
+            self._note_failed_poll(error)
             return False
-        self._gone_since = None
-        if turn_before != self._answer.turn:
-            log.debug("if the lighthouse goes, this agent's turn to tell is %d", self._answer.turn)
-        for alarm in self._answer.alarms:
-            self._send(alarm, explained(self._answer.summary, self._target))
+        self._outage_since = None
+        if turn_before != self._last_answer.turn:
+            log.debug(
+                "if the lighthouse goes, this agent's turn to tell is %d", self._last_answer.turn
+            )
+        for alarm in self._last_answer.alarms:
+            self._send(alarm, explained(self._last_answer.summary, self._target))
         return True
 
-    def _is_beside_lighthouse(self) -> bool:
+    def _hosts_lighthouse(self) -> bool:
         """Return whether the lighthouse runs in this agent, so that both would die together."""
         hosted = self._hosted()
         return hosted.leads if isinstance(hosted, FailoverNode) else hosted is not None
@@ -142,18 +143,18 @@ class Notifier:
         hosted = self._hosted()
         return isinstance(hosted, FailoverNode) and hosted.standing().is_voter
 
-    def _note_failure(self, error: EverstepError) -> None:
-        if self._gone_since is None:
-            self._gone_since = time.monotonic()
-        is_news = str(error) != self._why_gone
-        if isinstance(error, ConfigError) and is_news and not self._is_end_left_to_others:
+    def _note_failed_poll(self, error: EverstepError) -> None:
+        if self._outage_since is None:
+            self._outage_since = time.monotonic()
+        is_new_error = str(error) != self._last_error
+        if isinstance(error, ConfigError) and is_new_error and not self._is_end_left_to_others:
             log.warning("--notify gets no alarms from the lighthouse: %s", error)
-        self._why_gone = str(error)
+        self._last_error = str(error)
         if not isinstance(error, LighthouseUnreachable):
             # This is no outage: the lighthouse answers, but it is of release 0.2.0 or does not know
             # the job. A lighthouse that replaces another never learns of a job that has ended, so
-            # `_answer` is kept for this agent's turn.
-            self._gone_since = None
+            # `_last_answer` is kept for this agent's turn.
+            self._outage_since = None
 
     def _send(self, alarm: Alarm, body: str) -> None:
         assert self._sender is not None
@@ -163,32 +164,39 @@ class Notifier:
 
     @property
     def _turn(self) -> int:
-        return self._answer.turn if self._answer is not None else 0
+        return self._last_answer.turn if self._last_answer is not None else 0
 
-    def _tell_if_gone(self) -> None:
+    def _report_outage_if_due(self) -> None:
         now = time.monotonic()
-        if self._gone_since is None or self._answer is None:
+        if self._outage_since is None or self._last_answer is None:
             return
-        gone_s = now - self._gone_since
+        outage_s = now - self._outage_since
         # Each agent reports an outage only once. Agents with later turns send the hourly reminders.
-        told_at = self._told_gone_at
-        has_told = told_at is not None and (told_at > self._gone_since or now < told_at + HOUR_S)
-        turn = 0 if self._is_voter() else self._turn
-        if has_told or gone_s < GONE_S + turn * HOUR_S:
+        if self._has_reported_outage(self._outage_since, now):
             return
-        self._told_gone_at = now
-        title = f"the lighthouse has been gone for {explanation.exact_span(gone_s)}"
+        turn = 0 if self._is_voter() else self._turn
+        if outage_s < OUTAGE_GRACE_S + turn * HOUR_S:
+            return
+        self._outage_reported_at = now
+        title = f"the lighthouse has been gone for {explanation.exact_span(outage_s)}"
         advice = (
             "Groups that train go on, but no failure is handled, and no group joins, until the "
             "lighthouse is back. Start it, or the node that ran it, again."
         )
         if isinstance(self._hosted(), FailoverNode):
-            # Under failover the error in `_why_gone` comes from this agent itself, and already
+            # Under failover the error in `_last_error` comes from this agent itself, and already
             # names the missing nodes and the remedy.
             advice = ""
         self._send(
-            Alarm(AlarmCause.LIGHTHOUSE_GONE, title), self._compose_body(self._why_gone, advice)
+            Alarm(AlarmCause.LIGHTHOUSE_GONE, title), self._compose_body(self._last_error, advice)
         )
+
+    def _has_reported_outage(self, outage_since: float, now: float) -> bool:
+        """Return whether this agent has reported this outage, or any within the last hour."""
+        reported_at = self._outage_reported_at
+        if reported_at is None:
+            return False
+        return reported_at > outage_since or now < reported_at + HOUR_S
 
     def _compose_body(self, *lines: str) -> str:
         """Return the text of a notification that this agent writes without the lighthouse.
@@ -198,8 +206,8 @@ class Notifier:
         settings = self._settings
         first = f"job {settings.job_id}: {script_line(settings)}, seen from {socket.gethostname()}"
         paragraphs = ["\n".join(explanation.one_line(line) for line in (first, *lines) if line)]
-        if self._answer is not None and self._gone_since is not None:
-            last = explanation.headline(self._answer.summary)
+        if self._last_answer is not None and self._outage_since is not None:
+            last = explanation.headline(self._last_answer.summary)
             paragraphs.append(f"The lighthouse said last:\n{last}")
         return "\n\n".join([*paragraphs, page_line(self._target)])
 
@@ -208,27 +216,31 @@ class Notifier:
     @property
     def _is_end_left_to_others(self) -> bool:
         """Whether a lighthouse that hands out alarms has heard how the group here has ended."""
-        return self._is_end_known and self._answer is not None
+        return self._lighthouse_knows_end and self._last_answer is not None
 
-    def _ask_at_end(self) -> None:
-        """Poll for up to OTHERS_S while the job is ending, and send this agent's last alarms."""
-        deadline = time.monotonic() + OTHERS_S
-        is_answered = self._ask(is_last=False)
-        while is_answered and self._answer is not None and _is_ending(self._answer.summary):
+    def _poll_at_end(self) -> None:
+        """Poll while the job is ending, with a timeout, and send this agent's last alarms."""
+        deadline = time.monotonic() + JOB_END_TIMEOUT_S
+        is_answered = self._poll(is_last=False)
+        while (
+            is_answered and self._last_answer is not None and _is_ending(self._last_answer.summary)
+        ):
             if time.monotonic() >= deadline:
                 break
-            time.sleep(LOOK_S)
-            is_answered = self._ask(is_last=False)
+            time.sleep(JOB_END_POLL_S)
+            is_answered = self._poll(is_last=False)
         if is_answered:
-            self._ask(is_last=True)
+            self._poll(is_last=True)
             return
         # The lighthouse does not answer, so only the agent with turn 0 notifies. If the lighthouse
         # knew that the group had ended, the notification has been sent already.
-        if self._code is None or self._turn or self._is_end_left_to_others:
+        if self._exit_code is None or self._turn != 0 or self._is_end_left_to_others:
             return
-        how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(self._code, "has failed")
+        how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(
+            self._exit_code, "has failed"
+        )
         alarm = Alarm(AlarmCause.ENDED, f"the job {how} on a node that has no lighthouse to ask")
-        self._send(alarm, self._compose_body(self._why_ended, self._why_gone))
+        self._send(alarm, self._compose_body(self._why_ended, self._last_error))
 
 
 def _is_ending(summary: dict[str, Any]) -> bool:

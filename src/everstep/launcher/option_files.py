@@ -39,8 +39,8 @@ def config_file(path: str) -> dict[str, Written]:
     Raises ConfigError if the file is unreadable or malformed, or has an unknown key.
     """
     where = f"--config {path}"
-    parse = toml_table if path.lower().endswith(".toml") else _yaml
-    table = parse(_text(path, where), where)
+    parse = toml_table if path.lower().endswith(".toml") else _parse_yaml
+    table = parse(_read_text(path, where), where)
     if not isinstance(table, dict):
         found = "list" if isinstance(table, list) else "text"
         raise ConfigError(
@@ -48,11 +48,12 @@ def config_file(path: str) -> dict[str, Written]:
             "TOML only if its name ends with .toml"
         )
     options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
-    # Search only the keys that were left out above: here the section must be at the top level.
-    section = _find_section({key: table[key] for key in table.keys() - options.keys()})
+    # In this file the section must be at the top level.
+    section_keys = table.keys() - options.keys()
+    section = _find_section({key: table[key] for key in section_keys})
     known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
-    in_section = {} if section is None else _written_in_section(section, where)
-    return in_section | _written_in(options, where, "", known - {"config"})
+    in_section = {} if section is None else _section_values(section, where)
+    return in_section | _table_values(options, where, "", known - {"config"})
 
 
 def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
@@ -62,20 +63,20 @@ def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
     section, unless `may_lack_section` is set.
     """
     where = f"--ft-cfg-path {path}"
-    table = _yaml(_text(path, where), where)
+    table = _parse_yaml(_read_text(path, where), where)
     section = _find_section(table)
     if section is None:
         if table and not may_lack_section:
             raise ConfigError(f"{where} has no section {SECTION}, at any depth")
         return {}
-    return _written_in_section(section, where)
+    return _section_values(section, where)
 
 
-def _written_in_section(section: object, where: str) -> dict[str, Written]:
+def _section_values(section: object, where: str) -> dict[str, Written]:
     if not isinstance(section, dict):
         raise ConfigError(f"{where}: {SECTION} must be a table")
     known = {name.removeprefix("ft_") for name in BY_NAME if name.startswith("ft_")} - {"cfg_path"}
-    return _written_in(section, f"{where}: {SECTION}", "ft_", known)
+    return _table_values(section, f"{where}: {SECTION}", "ft_", known)
 
 
 def _find_section(table: object) -> object:
@@ -92,7 +93,7 @@ def _find_section(table: object) -> object:
     return None
 
 
-def _written_in(
+def _table_values(
     table: Mapping[str, object], where: str, prefix: str, known: Collection[str]
 ) -> dict[str, Written]:
     """Return the table's values by option name, which is the key with `prefix` before it."""
@@ -100,7 +101,7 @@ def _written_in(
     for key, value in table.items():
         check_key(f"{where}: ", spelling.key(key), known)
         name = prefix + spelling.key(key)
-        written = _written(name, value, f"{where}: {spelling.key(key)}")
+        written = _one_value(name, value, f"{where}: {spelling.key(key)}")
         if written is None:
             continue
         if found.get(name, written) != written:
@@ -109,14 +110,14 @@ def _written_in(
     return found
 
 
-def _written(name: str, value: object, where: str) -> Written | None:
+def _one_value(name: str, value: object, where: str) -> Written | None:
     """Return one value of the file, or None where the file says that it is not set."""
-    others: dict[str, spelling.Kind[object]] = {
+    other_kinds: dict[str, spelling.Kind[object]] = {
         SCRIPT: spelling.PATH,
         SCRIPT_ARGS: option_kinds.SCRIPT_ARGUMENTS,
     }
-    others |= {option.name: option.kind for option in FORMER_OPTIONS}
-    kind = BY_NAME[name].kind if name in BY_NAME else others[name]
+    other_kinds |= {option.name: option.kind for option in FORMER_OPTIONS}
+    kind = BY_NAME[name].kind if name in BY_NAME else other_kinds[name]
     if _is_null(value):
         # For a time limit, null means "no limit" and not "unset", as in NVIDIA's launcher.
         return "null" if kind is spelling.LIMIT else None
@@ -128,17 +129,17 @@ def _written(name: str, value: object, where: str) -> Written | None:
     if isinstance(value, list) and kind.read_list is not None and _are_texts(value):
         return tuple(map(str, value))
     if isinstance(value, dict) and kind.read_table is not None and _are_texts(value.values()):
-        return _table(value, kind is option_kinds.SECTIONS, where)
+        return _entries_as_text(value, kind is option_kinds.SECTIONS, where)
     if name in BY_NAME and not BY_NAME[name].has_effect:
         # This option is accepted but ignored, so a placeholder can stand for its value.
         return "(a list or table)"
     shape = "list" if isinstance(value, list) else "table"
     if _are_texts(value.values() if isinstance(value, dict) else value):
-        raise ConfigError(f"{where} is {value!r}; give {kind.said}")
-    raise ConfigError(f"{where} is a {shape} with lists or tables in it; give {kind.said}")
+        raise ConfigError(f"{where} is {value!r}; give {kind.expected}")
+    raise ConfigError(f"{where} is a {shape} with lists or tables in it; give {kind.expected}")
 
 
-def _table(table: Mapping[str, str], has_limits: bool, where: str) -> dict[str, str]:
+def _entries_as_text(table: Mapping[str, str], has_limits: bool, where: str) -> dict[str, str]:
     """Return a table's entries as text.
 
     An entry whose value is null is dropped. With `has_limits` it is kept, and means "no limit".
@@ -163,7 +164,7 @@ def _is_null(value: object) -> bool:
     return isinstance(value, Unquoted) and spelling.trimmed(value) in NULL_WORDS
 
 
-def _text(path: str, where: str) -> str:
+def _read_text(path: str, where: str) -> str:
     try:
         with open(path, "rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
@@ -180,7 +181,7 @@ def _text(path: str, where: str) -> str:
         raise ConfigError(f"{where} is no text in line {line}: save it as UTF-8") from error
 
 
-def _yaml(text: str, where: str) -> object:
+def _parse_yaml(text: str, where: str) -> object:
     """Parse YAML, and leave values as text: YAML 1.1 takes `1:4` for 64, and `no` for false."""
     import yaml
 

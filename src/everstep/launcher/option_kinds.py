@@ -9,11 +9,12 @@ from collections.abc import Mapping
 from typing import Final, Literal
 
 from everstep.settings import addresses, spelling
-from everstep.settings.spelling import NO_BREAK_SPACE, OFF, Kind, Misspelled
+from everstep.settings.spelling import NO_BREAK_SPACE, OFF, Kind, ValueErrorWithHint
 
 AUTO: Final = "auto"
 NODES_MAX = 100_000
-STREAMS_MAX = 3  # stdout and stderr
+# In a mask of streams, stdout is 1 and stderr is 2.
+STREAM_MASK_MAX = 3
 
 # This matches a quoted text, a continued line, an escaped character or a comment, as in a shell.
 # A continued line may also end in a backslash and a space, since YAML folds line breaks to spaces.
@@ -26,11 +27,12 @@ log = logging.getLogger("everstep.launcher")
 
 
 def _nodes(text: str) -> tuple[int, int]:
-    lowest, _, highest = spelling.bare(text).partition(":")
-    nodes = spelling.count(lowest), spelling.count(highest or lowest)
-    if not 0 < nodes[0] <= nodes[1] <= NODES_MAX:
+    lowest, _, highest = spelling.unquoted(text).partition(":")
+    min_nodes = spelling.count(lowest)
+    max_nodes = spelling.count(highest or lowest)
+    if not 0 < min_nodes <= max_nodes <= NODES_MAX:
         raise ValueError(text)
-    return nodes
+    return min_nodes, max_nodes
 
 
 def _count_or_auto(text: str) -> int | Literal["auto"]:
@@ -45,29 +47,29 @@ def _streams(text: str) -> Mapping[int, int]:
     """Parse `--tee` or `--redirects` into a defaultdict from local rank to a mask of streams."""
     if ":" in text:
         return _streams_by_rank(spelling.pairs(text, ":"))
-    of_all = _stream(text)
+    mask = _stream_mask(text)
     # The entry for rank 0 shows the mask to code that looks only at the stored entries.
-    return collections.defaultdict(lambda: of_all, {0: of_all})
+    return collections.defaultdict(lambda: mask, {0: mask})
 
 
 def _streams_by_rank(table: Mapping[str, str]) -> Mapping[int, int]:
-    by_rank = {spelling.count(rank): _stream(which) for rank, which in table.items()}
+    by_rank = {spelling.count(rank): _stream_mask(mask) for rank, mask in table.items()}
     return collections.defaultdict(int, by_rank)
 
 
-def _stream(text: str) -> int:
-    which = spelling.count(text)
-    if which > STREAMS_MAX:
+def _stream_mask(text: str) -> int:
+    mask = spelling.count(text)
+    if mask > STREAM_MASK_MAX:
         raise ValueError(text)
-    return which
+    return mask
 
 
 def _signal(text: str) -> int:
     """Read a signal as `kill` does: SIGTERM, term or 15."""
-    said = spelling.bare(text).upper()
-    if said.isdecimal():
-        return signal.Signals(int(said))
-    name = f"SIG{said.removeprefix('SIG')}"
+    cleaned = spelling.unquoted(text).upper()
+    if cleaned.isdecimal():
+        return signal.Signals(int(cleaned))
+    name = f"SIG{cleaned.removeprefix('SIG')}"
     if name not in signal.Signals.__members__:
         raise ValueError(text)
     return signal.Signals[name]
@@ -87,9 +89,9 @@ def _settings(table: Mapping[str, str]) -> Mapping[str, str]:
 def _sections(text: str) -> Mapping[str, float | None]:
     """Parse NAME:LIMIT pairs, the time limits of named parts (*sections*) of the script."""
     # Refuse an item like `load:1:30`. It may mean 90 s for "load", or 30 s for "load:1".
-    if clock := re.search(r"(?:^|,)([^,]+):(\d+):([0-5]\d)\s*(?:,|$)", spelling.bare(text)):
+    if clock := re.search(r"(?:^|,)([^,]+):(\d+):([0-5]\d)\s*(?:,|$)", spelling.unquoted(text)):
         name, first, second = clock.groups()
-        raise Misspelled(
+        raise ValueErrorWithHint(
             f"write {name}:{first}m{second}s, or {name}:{first}:{second}s if the section is "
             f"called {name}:{first}"
         )
@@ -101,18 +103,19 @@ def _limits_by_section(table: Mapping[str, str]) -> Mapping[str, float | None]:
 
 
 def _optional_host(text: str) -> str:
-    return addresses.host(text) if spelling.bare(text) else ""
+    return addresses.host(text) if spelling.unquoted(text) else ""
 
 
 def _health_check(text: str) -> str:
     """Return the command unchanged, or "" if there is none. A word like "off" gives OFF."""
-    said = spelling.word(text)
-    if said in (OFF, "no", "0", "disabled"):
+    cleaned = spelling.word(text)
+    if cleaned in (OFF, "no", "0", "disabled"):
         return OFF
-    if NO_BREAK_SPACE in said.partition(" ")[0]:
+    program = cleaned.partition(" ")[0]
+    if NO_BREAK_SPACE in program:
         # The shell would find no such program, and the node would be left out of the job.
-        raise Misspelled("it has a no-break space; type a blank there")
-    return "" if said in ("", "null", "none") else text
+        raise ValueErrorWithHint("it has a no-break space; type a blank there")
+    return "" if cleaned in ("", "null", "none") else text
 
 
 def _split_at_commas(text: str) -> tuple[str, ...]:
@@ -138,7 +141,7 @@ def _script_arguments(text: str) -> tuple[str, ...]:
     try:
         return tuple(words)
     except ValueError:
-        raise Misspelled("a quote is not closed, or a backslash comes last") from None
+        raise ValueErrorWithHint("a quote is not closed, or a backslash comes last") from None
 
 
 def _is_list_with_commas(text: str) -> bool:
@@ -165,8 +168,8 @@ SETTINGS = Kind(
     "KEY=VALUE,KEY=VALUE", lambda text: _settings(spelling.pairs(text, "=")), read_table=_settings
 )
 SECTIONS = Kind("a list, name:seconds,name:null", _sections, read_table=_limits_by_section)
-LIGHTHOUSES = spelling.listed("HOST:PORT", spelling.bare)
-OPTIONAL_HOST = Kind(addresses.HOST.said, _optional_host)
+LIGHTHOUSES = spelling.listed("HOST:PORT", spelling.unquoted)
+OPTIONAL_HOST = Kind(addresses.HOST.expected, _optional_host)
 HEALTH_CHECK = Kind("a command, or off", _health_check)
 FILTERS: Kind[tuple[str, ...]] = Kind("a list", _split_at_commas, read_list=tuple)
 SCRIPT_ARGUMENTS: Kind[tuple[str, ...]] = Kind(

@@ -53,24 +53,24 @@ OTHER_VARIABLES = {
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Option:
-    """One option. Its name is also its key in a file, and its attribute of `options.Values`."""
+    """One option. Its name is also its key in a file, and its attribute of ParsedOptions."""
 
     name: str = ""
     # The tool that defines the option: "torchrun", "everstep" or "ft_launcher" (NVIDIA's).
-    of: str = ""
+    tool: str = ""
     kind: Kind[object]
     help: str
     # The default, as text. If this is None, the option's value is None unless the user gives one.
     default: str | None = None
-    # The placeholder for the value in the help (argparse's `metavar`), for example HOST:PORT.
-    value: str = ""
+    # The placeholder for the value in the help, such as HOST:PORT.
+    metavar: str = ""
     # The default behaviour in words, for the help, where `default` does not explain it.
-    otherwise: str = ""
+    default_in_words: str = ""
     # Further help text, which only `--help-all` and the pages in docs/ show.
-    more: str = ""
+    more_help: str = ""
     # False for an option that is accepted but ignored. Giving such an option causes a warning.
     has_effect: bool = True
-    # True if the value must never be printed.
+    # The value of a secret option is never printed.
     is_secret: bool = False
     # Few people need this option, so the short help leaves it out.
     is_rare: bool = False
@@ -105,7 +105,7 @@ class Option:
         if self.name.startswith("ft_"):
             return None
         # PET is the prefix of torchrun's environment variables.
-        prefix = "EVERSTEP" if self.of == "everstep" else "PET"
+        prefix = "EVERSTEP" if self.tool == "everstep" else "PET"
         return f"{prefix}_{self.name.upper()}"
 
     @property
@@ -115,9 +115,9 @@ class Option:
         return self.kind is FLAG and self.default is not None
 
     @property
-    def explained(self) -> str:
-        """Return the full help text: `help` and `more`."""
-        return f"{self.help} {self.more}".strip()
+    def full_help(self) -> str:
+        """Return the help text that `--help-all` shows."""
+        return f"{self.help} {self.more_help}".strip()
 
 
 @overload
@@ -144,76 +144,76 @@ class EverstepOptions:
         kinds.COUNT_OR_AUTO,
         "Replica groups on this node, which split its GPUs. With auto, each node is a group, "
         "or each worker if there is one node.",
-        value="N|auto",
-        otherwise="auto if the script trains copies of one model, else one world",
+        metavar="N|auto",
+        default_in_words="auto if the script trains copies of one model, else one world",
     )
     replica_group_id: str | None = option(
         NAME,
         "The name of this node's replica group. Several groups are called NAME-0, NAME-1 and "
         "so on.",
-        value="NAME",
-        otherwise="0, 1, 2 and so on",
+        metavar="NAME",
+        default_in_words="0, 1, 2 and so on",
     )
     num_replica_groups: int | None = option(
         COUNT,
         "How many groups the first step waits for, on all nodes together.",
-        more="If nodes have ranks, those beyond this number are spares.",
-        value="N",
-        otherwise="the groups of this node, if it is the only one",
+        more_help="If nodes have ranks, those beyond this number are spares.",
+        metavar="N",
+        default_in_words="the groups of this node, if it is the only one",
     )
     share_devices: bool = switch("Every replica group sees all devices of this node.")
     restart_policy: str | None = option(
         RESTART_POLICY,
         "What a failure restarts: group, any-failed (all workers) or min-healthy (all, once "
         "too few nodes are healthy).",
-        value="POLICY",
-        otherwise="group with replica groups, else any-failed",
+        metavar="POLICY",
+        default_in_words="group with replica groups, else any-failed",
     )
     health_check: str | None = option(
         kinds.HEALTH_CHECK,
         "A command that exits with 0 if this node is healthy.",
-        more="It runs before the node joins, and after each failure of a worker here. If it fails, "
-        "the node is excluded until `everstep nodes admit`. `off` also turns off the quick "
+        more_help="It runs before the node joins, and after each failure of a worker here. If it "
+        "fails, the node is excluded until `everstep nodes admit`. `off` also turns off the quick "
         "checks of disk, shared memory and GPUs.",
-        value="COMMAND",
-        otherwise="quick checks only",
+        metavar="COMMAND",
+        default_in_words="quick checks only",
     )
     max_node_failures: int = option(
         COUNT,
         "Exclude this node after N failures within an hour; 0 means never.",
-        more="This includes failures of its workers and crashes of the node.",
-        value="N",
+        more_help="This includes failures of its workers and crashes of the node.",
+        metavar="N",
         default="0",
     )
     cordon_nodes: int = option(
         COUNT,
         "Have Slurm or Kubernetes keep new work off the first N nodes that the job excludes.",
-        more="Slurm drains such a node, and on Kubernetes it gets a taint and a condition.",
+        more_help="Slurm drains such a node, and on Kubernetes it gets a taint and a condition.",
         is_rare=True,
-        value="N",
+        metavar="N",
         default="0",
     )
     node_name: str | None = option(
         NAME,
         "This machine's name in the status and among the excluded nodes.",
-        more="In a pod, set it to the name of the pod's node.",
+        more_help="In a pod, set it to the name of the pod's node.",
         is_rare=True,
-        value="NAME",
-        otherwise="--local-addr, or the host's name",
+        metavar="NAME",
+        default_in_words="--local-addr, or the host's name",
     )
     lighthouse: str | None = option(
         kinds.LIGHTHOUSES,
         "The address of a lighthouse that is already running.",
-        more="A plain number is a port on this machine.",
-        value="HOST:PORT",
-        otherwise="a node of the job runs one",
+        more_help="A plain number is a port on this machine.",
+        metavar="HOST:PORT",
+        default_in_words="a node of the job runs one",
     )
     failover: bool = option(
         FLAG,
         "If the lighthouse's node is lost, another of three or more nodes takes over.",
-        more="`everstep help failover` says how.",
+        more_help="`everstep help failover` says how.",
         default="0",
-        otherwise="on for --replica-groups auto from three nodes on",
+        default_in_words="on for --replica-groups auto from three nodes on",
         is_rare=True,
     )
     no_failover: bool = option(
@@ -223,41 +223,44 @@ class EverstepOptions:
         is_rare=True,
     )
     token_file: str | None = option(
-        PATH, "The file of the job token, with mode 0600.", value="PATH", otherwise="EVERSTEP_TOKEN"
+        PATH,
+        "The file of the job token, with mode 0600.",
+        metavar="PATH",
+        default_in_words="EVERSTEP_TOKEN",
     )
     tls_ca: str | None = option(
         PATH,
         "The certificate authority of an https lighthouse, as PEM.",
-        value="PATH",
-        otherwise="the system's",
+        metavar="PATH",
+        default_in_words="the system's",
     )
     notify: str | None = option(
         VERBATIM,
         "A webhook or a shell command that is told when the job needs a person, or has ended.",
-        more="The command reads the text from its standard input. Other users of a machine can "
-        "read a command line, so give a URL in the variable.",
-        value="URL|COMMAND",
-        otherwise="none",
+        more_help="The command reads the text from its standard input. Other users of a machine "
+        "can read a command line, so give a URL in the variable.",
+        metavar="URL|COMMAND",
+        default_in_words="none",
         is_secret=True,
     )
     notify_goodput: float = option(
         SHARE,
         "Notify when the goodput of the last hour falls below this; 0 means never.",
-        value="SHARE",
+        metavar="SHARE",
         default="0.8",
         is_rare=True,
     )
     restart_on_hang: bool = option(
         FLAG,
         "Restart the workers when a script without a Manager hangs.",
-        more="This makes 3 the default of --max-restarts.",
+        more_help="This makes 3 the default of --max-restarts.",
         default="0",
     )
     hang_timeout: float | None = option(
         LIMIT,
         "The time without an optimizer step after which --restart-on-hang acts.",
-        value="SECONDS",
-        otherwise="when all ranks have stood still for a minute, or after 30 minutes",
+        metavar="SECONDS",
+        default_in_words="when all ranks have stood still for a minute, or after 30 minutes",
         is_rare=True,
     )
     no_step_watch: bool = option(
@@ -272,24 +275,24 @@ class EverstepOptions:
     preload: tuple[str, ...] = option(
         ITEMS,
         "Modules that the spare interpreters import in advance.",
-        value="A,B",
+        metavar="A,B",
         default="",
-        otherwise="none",
+        default_in_words="none",
         is_rare=True,
     )
     log_level: str = option(
         choice("debug", "info", "warning", "error"),
         "debug, info, warning or error.",
-        more="It applies to the agent. debug adds the messages between groups, nodes and the "
+        more_help="It applies to the agent. debug adds the messages between groups, nodes and the "
         "lighthouse.",
-        value="LEVEL",
+        metavar="LEVEL",
         default="info",
     )
     config: str | None = option(
         PATH,
         "A YAML or TOML file of options.",
-        value="PATH",
-        otherwise="none",
+        metavar="PATH",
+        default_in_words="none",
     )
 
 
@@ -512,7 +515,7 @@ class FtLauncherOptions:
 
 # These keys of NVIDIA's ft_launcher are accepted and ignored. They configure features that are
 # automatic in Everstep, work differently, or do not exist.
-NEEDLESS_FT_KEYS = (
+IGNORED_FT_KEYS = (
     "log_level",
     "rdzv_impl",
     "workload_check_interval",
@@ -579,15 +582,15 @@ NEEDLESS_FT_KEYS = (
 )
 
 
-def _declared_in(declarations: type, of: str) -> Iterator[Option]:
+def _declared_in(declarations: type, tool: str) -> Iterator[Option]:
     for name, declared in vars(declarations).items():
         if isinstance(declared, Option):
-            yield dataclasses.replace(declared, name=name, of=of)
+            yield dataclasses.replace(declared, name=name, tool=tool)
 
 
-def _needless(key: str) -> Option:
+def _ignored_ft_option(key: str) -> Option:
     return Option(
-        name=f"ft_{key}", of="ft_launcher", kind=VERBATIM, help="Needless here.", has_effect=False
+        name=f"ft_{key}", tool="ft_launcher", kind=VERBATIM, help="Needless here.", has_effect=False
     )
 
 
@@ -595,6 +598,6 @@ OPTIONS = (
     *_declared_in(TorchrunOptions, "torchrun"),
     *_declared_in(EverstepOptions, "everstep"),
     *_declared_in(FtLauncherOptions, "ft_launcher"),
-    *map(_needless, NEEDLESS_FT_KEYS),
+    *map(_ignored_ft_option, IGNORED_FT_KEYS),
 )
 BY_NAME = {each.name: each for each in OPTIONS}

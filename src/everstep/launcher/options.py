@@ -1,8 +1,8 @@
 """Reads the value of each option of `everstep run`, and records where it came from.
 
 The order of precedence is: command line, environment, config files, default. Only the winning value
-is parsed, and an invalid one raises ConfigError. In names here, "said" means "given by the user".
-option_table.py lists the options. No torch is needed.
+is parsed, and an invalid one raises ConfigError. option_table.py lists the options. No torch is
+needed.
 """
 
 import enum
@@ -15,7 +15,7 @@ from typing import NamedTuple
 from everstep.core.commands import shell_command
 from everstep.errors import ConfigError
 from everstep.launcher import command_line, option_files
-from everstep.launcher.former_options import FORMER_OPTIONS, translated
+from everstep.launcher.former_options import FORMER_OPTIONS, with_current_names
 from everstep.launcher.option_kinds import AUTO, FILTERS, SCRIPT_ARGUMENTS, SETTINGS
 from everstep.launcher.option_table import (
     BY_NAME,
@@ -36,32 +36,39 @@ COMMAND_LINE = "command line"
 PROTOCOL_LOGGERS = ("everstep.lighthouse", "everstep.link", "everstep.rendezvous")
 
 
-class Said(NamedTuple):
+class RawOption(NamedTuple):
     """A value as it was written. Its origin is COMMAND_LINE, or names a variable or a file."""
 
     value: Written
     origin: str
 
 
-class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
-    """The parsed options, each as an attribute, such as `values.nnodes`.
+class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
+    """The options of `everstep run`, each as an attribute, such as `options.nnodes`.
 
     The constructor raises ConfigError for an invalid value.
     """
 
-    def __init__(self, said: Mapping[str, Said]) -> None:
-        self._said = {name: one for name, one in said.items() if name in BY_NAME}
-        self._origins = {name: one.origin for name, one in said.items()}
+    def __init__(self, given: Mapping[str, RawOption]) -> None:
+        self._given = {name: raw for name, raw in given.items() if name in BY_NAME}
+        self._origins = {name: raw.origin for name, raw in given.items()}
         for option in OPTIONS:
             setattr(self, option.name, self._read(option))
-        script = said.get(SCRIPT, Said("", "default"))
-        arguments = said.get(SCRIPT_ARGS, Said((), "default"))
-        # `of` parses a value, and its second argument names the source for an error message.
+        script = given.get(SCRIPT, RawOption("", "default"))
+        arguments = given.get(SCRIPT_ARGS, RawOption((), "default"))
         # The script is "" if none was given.
-        self.script = spelling.PATH.of(script.value, f"{SCRIPT} ({script.origin})")
-        self.script_args = SCRIPT_ARGUMENTS.of(
+        self.script = spelling.PATH.parse(script.value, f"{SCRIPT} ({script.origin})")
+        self.script_args = SCRIPT_ARGUMENTS.parse(
             arguments.value, f"{SCRIPT_ARGS} ({arguments.origin})"
         )
+
+    @property
+    def min_nodes(self) -> int:
+        return self.nnodes[0]
+
+    @property
+    def max_nodes(self) -> int:
+        return self.nnodes[1]
 
     @property
     def has_groups(self) -> bool:
@@ -71,11 +78,14 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
         return self.is_given("replica_groups") or self.is_given("replica_group_id")
 
     def is_given(self, name: str) -> bool:
-        return name in self._said
+        return name in self._given
 
-    def said(self, name: str) -> Said:
+    def is_on_command_line(self, name: str) -> bool:
+        return self.origin(name) == COMMAND_LINE
+
+    def raw(self, name: str) -> RawOption:
         """Return the option's value as it was written, or else its default."""
-        return self._said.get(name) or Said(BY_NAME[name].default or "", "default")
+        return self._given.get(name) or RawOption(BY_NAME[name].default or "", "default")
 
     def origin(self, name: str) -> str:
         """Return where an option, the script or its arguments were given."""
@@ -84,65 +94,68 @@ class Values(TorchrunOptions, EverstepOptions, FtLauncherOptions):
     def named(self, name: str) -> str:
         """Return the option's flag for error messages, plus the variable or file that set it."""
         flag = BY_NAME[name].flag
-        if not self.is_given(name) or self.said(name).origin == COMMAND_LINE:
+        if not self.is_given(name) or self.raw(name).origin == COMMAND_LINE:
             return flag
-        return f"{flag} ({self.said(name).origin})"
+        return f"{flag} ({self.raw(name).origin})"
 
     def _read(self, option: Option) -> object:
         if not self.is_given(option.name) and option.default is None:
             return None
-        if option.is_secret and not isinstance(self.said(option.name).value, str):
+        if option.is_secret and not isinstance(self.raw(option.name).value, str):
             # The usual error message would print the secret value.
             raise ConfigError(f"{self.named(option.name)} must be one text, not a list or a table")
-        return option.kind.of(self.said(option.name).value, self.named(option.name))
+        return option.kind.parse(self.raw(option.name).value, self.named(option.name))
 
 
 def read(
     arguments: Sequence[str], environ: Mapping[str, str], prog: str = "everstep run"
-) -> Values:
+) -> ParsedOptions:
     """Read the options from the command line, the environment and any config files.
 
     Raises ConfigError if a value or a file is invalid.
     """
-    direct = _in_environment(environ) | _from(command_line.parse(arguments, prog), COMMAND_LINE)
-    in_files: dict[str, Said] = {}
-    if "config" in direct:
-        path = spelling.PATH.of(direct["config"].value, "--config")
-        in_files = _from(option_files.config_file(path), path)
-    so_far = in_files | direct
-    if "ft_cfg_path" in so_far:
-        path = spelling.PATH.of(so_far["ft_cfg_path"].value, "--ft-cfg-path")
-        may_lack = so_far.get("ignore_missing_fault_tol_cfg", Said("0", "default")).value
-        may_lack_section = spelling.FLAG.of(may_lack, "--ignore-missing-fault-tol-cfg")
-        in_files |= _from(option_files.ft_file(path, may_lack_section), path)
-    # `translated` adds each option that was given by a former name under its current name.
-    values = Values(translated(in_files | direct))
-    _check_that_nodes_can_meet(values, environ)
-    return values
+    in_line_or_environment = _in_environment(environ) | _with_origin(
+        command_line.parse(arguments, prog), COMMAND_LINE
+    )
+    in_files: dict[str, RawOption] = {}
+    if "config" in in_line_or_environment:
+        path = spelling.PATH.parse(in_line_or_environment["config"].value, "--config")
+        in_files = _with_origin(option_files.config_file(path), path)
+    given = in_files | in_line_or_environment
+    if "ft_cfg_path" in given:
+        path = spelling.PATH.parse(given["ft_cfg_path"].value, "--ft-cfg-path")
+        may_lack = given.get("ignore_missing_fault_tol_cfg", RawOption("0", "default")).value
+        may_lack_section = spelling.FLAG.parse(may_lack, "--ignore-missing-fault-tol-cfg")
+        in_files |= _with_origin(option_files.ft_file(path, may_lack_section), path)
+    options = ParsedOptions(with_current_names(in_files | in_line_or_environment))
+    _check_that_nodes_can_meet(options, environ)
+    return options
 
 
-def _from(written: Mapping[str, Written], origin: str) -> dict[str, Said]:
-    return {name: Said(value, origin) for name, value in written.items()}
+def _with_origin(written: Mapping[str, Written], origin: str) -> dict[str, RawOption]:
+    return {name: RawOption(value, origin) for name, value in written.items()}
 
 
-def _in_environment(environ: Mapping[str, str]) -> dict[str, Said]:
+def _in_environment(environ: Mapping[str, str]) -> dict[str, RawOption]:
     return {
-        option.name: Said(environ[option.variable], option.variable)
+        option.name: RawOption(environ[option.variable], option.variable)
         for option in (*OPTIONS, *FORMER_OPTIONS)
         if option.variable and spelling.variable(environ, option.variable)
     }
 
 
-def _check_that_nodes_can_meet(values: Values, environ: Mapping[str, str]) -> None:
+def _check_that_nodes_can_meet(options: ParsedOptions, environ: Mapping[str, str]) -> None:
     """Refuse a job of several nodes whose options do not say where they meet.
 
     An older Kubernetes PyTorchJob sets only RANK and WORLD_SIZE. Without this check, each of its
     pods would train alone.
     """
-    rank = spelling.bare(environ.get("RANK", ""))
-    size = spelling.bare(environ.get("WORLD_SIZE", "1"))
-    says_how = any(map(values.is_given, ("nnodes", "standalone", "rdzv_endpoint", "lighthouse")))
-    if rank and size != "1" and not says_how:
+    rank = spelling.unquoted(environ.get("RANK", ""))
+    size = spelling.unquoted(environ.get("WORLD_SIZE", "1"))
+    has_meeting_option = any(
+        map(options.is_given, ("nnodes", "standalone", "rdzv_endpoint", "lighthouse"))
+    )
+    if rank and size != "1" and not has_meeting_option:
         raise ConfigError(
             f"RANK={rank} and WORLD_SIZE={size} are set, and nothing says where the nodes meet: "
             "give --nnodes, --node-rank, --master-addr and --master-port, or --standalone if this "
@@ -153,38 +166,38 @@ def _check_that_nodes_can_meet(values: Values, environ: Mapping[str, str]) -> No
 def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
     """Print each value as `everstep run` would understand it, and where it came from."""
     # If this runs within a worker, ignore the variables that tie that worker to its job.
-    values = read(arguments, without_job(environ), command_line.SHOW)
-    switches = command_line.parse(arguments, command_line.SHOW)
+    options = read(arguments, without_job(environ), command_line.SHOW_COMMAND)
+    switches = command_line.parse(arguments, command_line.SHOW_COMMAND)
     if "json" in switches:
-        _show_as_json(values, with_origin="origin" in switches)
+        _show_as_json(options, with_origin="origin" in switches)
         return
     width = max(len(option.flag) for option in OPTIONS)
     for option in OPTIONS:
-        written, origin = values.said(option.name)
-        shown = _shown(getattr(values, option.name), written)
+        written, origin = options.raw(option.name)
+        shown = _shown(getattr(options, option.name), written)
         if option.is_secret and shown:
             shown = receiver.HIDDEN
         sys.stdout.write(f"{option.flag:{width}}  {shown}  ({origin})\n")
-    script = shell_command(values.script, *values.script_args) if values.script else ""
+    script = shell_command(options.script, *options.script_args) if options.script else ""
     sys.stdout.write(f"{SCRIPT:{width}}  {script}\n")
 
 
-def _show_as_json(values: Values, with_origin: bool) -> None:
-    found = {option.name: _as_json(values, option) for option in OPTIONS}
-    found |= {SCRIPT: values.script or None, SCRIPT_ARGS: values.script_args}
-    origins = {name: values.origin(name) for name in found}
+def _show_as_json(options: ParsedOptions, with_origin: bool) -> None:
+    found = {option.name: _as_json(options, option) for option in OPTIONS}
+    found |= {SCRIPT: options.script or None, SCRIPT_ARGS: options.script_args}
+    origins = {name: options.origin(name) for name in found}
     # Two options are also shown under their former names, as release 0.1.0 showed them.
-    found |= {"no_template": values.no_standby, "rank_assignment": values.rdzv_conf.get("ranks")}
+    found |= {"no_template": options.no_standby, "rank_assignment": options.rdzv_conf.get("ranks")}
     origins |= {"no_template": origins["no_standby"], "rank_assignment": origins["rdzv_conf"]}
     if with_origin:
         found = {name: {"value": value, "origin": origins[name]} for name, value in found.items()}
     sys.stdout.write(json.dumps(found, indent=2) + "\n")
 
 
-def _as_json(values: Values, option: Option) -> object:
+def _as_json(options: ParsedOptions, option: Option) -> object:
     """Return the parsed value of a number, a flag or a list of strings, and all else as text."""
-    value = getattr(values, option.name)
-    if value is None and not values.is_given(option.name):
+    value = getattr(options, option.name)
+    if value is None and not options.is_given(option.name):
         return option.default
     if option.is_secret:
         return receiver.HIDDEN
@@ -192,7 +205,7 @@ def _as_json(values: Values, option: Option) -> object:
         return value
     if option.kind in (spelling.ITEMS, FILTERS):
         return value
-    written = values.said(option.name).value
+    written = options.raw(option.name).value
     if isinstance(written, Mapping):
         sign = "=" if option.kind is SETTINGS else ":"
         return ",".join(f"{key}{sign}{text}" for key, text in written.items())
@@ -209,22 +222,22 @@ def _shown(value: object, written: Written) -> str:
         return str(value)
     if isinstance(written, Mapping):
         return "{" + ", ".join(f"{key}: {text}" for key, text in written.items()) + "}"
-    return spelling.bare(written) if isinstance(written, str) else ",".join(written)
+    return spelling.unquoted(written) if isinstance(written, str) else ",".join(written)
 
 
-def log_as_said(values: Values) -> None:
+def apply_log_options(options: ParsedOptions) -> None:
     """Set the level of the agent's log, and warn of the options that have no effect."""
-    level = getattr(logging, values.log_level.upper())
+    level = getattr(logging, options.log_level.upper())
     logging.getLogger("everstep").setLevel(level)
     if level > logging.DEBUG:
         for name in PROTOCOL_LOGGERS:
             logging.getLogger(name).setLevel(max(level, logging.WARNING))
-    in_vain = [
-        f"{values.named(option.name)} ({option.help.removesuffix('.')})"
+    ignored = [
+        f"{options.named(option.name)} ({option.help.removesuffix('.')})"
         for option in OPTIONS
-        if not option.has_effect and values.is_given(option.name)
+        if not option.has_effect and options.is_given(option.name)
     ]
-    if in_vain:
+    if ignored:
         logging.getLogger("everstep.launcher").warning(
-            "without effect here: %s", ", ".join(in_vain)
+            "without effect here: %s", ", ".join(ignored)
         )

@@ -25,13 +25,13 @@ from everstep.launcher.worker_logs import LAST_WORDS_CHARS_MAX, WorkerFiles
 ERROR_BYTES_MAX = 1 << 20
 CAUSE_CHARS_MAX = 600
 NOT_AVAILABLE = "<N/A>"
-WIDTH = 60
-FRAME = re.compile(r'^[ |]*File "(.+)", line (\d+).*\n', re.MULTILINE)
+TABLE_WIDTH = 60
+FRAME = re.compile(r'^[ |]*File "(?P<file>.+)", line (?P<line>\d+).*\n', re.MULTILINE)
 TRACEBACK = re.compile(r"Traceback \(most recent call last\):.*")
 # torch's message begins with these words when it re-raises the exception of a DataLoader's worker.
-RELAYED = re.compile(r"\W*Caught \w+ in ")
+DATALOADER_RERAISE = re.compile(r"\W*Caught \w+ in ")
 # This matches the module before the name of an exception, as in "json.decoder.JSONDecodeError".
-MODULE = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")
+MODULE_PREFIX = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")
 # A script exits with this code if it does not understand its command line. So does an interpreter
 # that cannot find its script.
 CODE_USAGE = 2
@@ -41,7 +41,7 @@ WOULD_FAIL_AGAIN = re.compile(
     r"|.*\bNo module named\b"
 )
 # This matches exceptions that seem to be caused by a peer, the lighthouse or the network.
-OF_OTHERS = re.compile(
+EXTERNAL_CAUSE = re.compile(
     r"connect|network|timed? ?out|unreachable|resol|http|gaierror|peer|lighthouse|rendezvous"
     r"|Dist\w*Error|GroupFailed|RecoveryFailed|StepInterrupted|OperationsDiffer|Node\w+:",
     re.IGNORECASE,
@@ -73,11 +73,11 @@ class Failure:
     files: WorkerFiles = dataclasses.field(default_factory=WorkerFiles)
     # Why the worker could not be started, or why the agent ended it. It is "" in all other cases.
     detail: str = ""
-    # True if the agent had already sent the worker a signal to end when the worker failed.
-    was_told: bool = False
+    # The agent had sent the worker a signal before the worker failed.
+    was_asked_to_end: bool = False
 
     @property
-    def since(self) -> float:
+    def began_at(self) -> float:
         """The time of the failure: when the worker raised, or else when its process ended."""
         return min(self.at, self.raised.at) if self.raised is not None else self.at
 
@@ -91,8 +91,9 @@ class Failure:
     @property
     def would_fail_again(self) -> bool:
         """Whether the script or its command line seems to be wrong, so that no restart helps."""
+        was_never_started = self.pid == 0
         return (
-            not self.pid
+            was_never_started
             or self.status.code == CODE_USAGE
             or WOULD_FAIL_AGAIN.match(self.cause) is not None
         )
@@ -100,7 +101,7 @@ class Failure:
     @property
     def is_of_the_script(self) -> bool:
         """Whether the worker raised an exception that no peer or network seems to have caused."""
-        return self.raised is not None and OF_OTHERS.search(self.cause) is None
+        return self.raised is not None and EXTERNAL_CAUSE.search(self.cause) is None
 
 
 def first_failure(failures: Sequence[Failure]) -> Failure:
@@ -108,7 +109,7 @@ def first_failure(failures: Sequence[Failure]) -> Failure:
 
     A worker that was asked to end is chosen only if all the failed workers were.
     """
-    return min(failures, key=lambda failure: (failure.was_told, failure.since))
+    return min(failures, key=lambda failure: (failure.was_asked_to_end, failure.began_at))
 
 
 def last_words(failure: Failure) -> str:
@@ -160,7 +161,7 @@ def _without_quoted_frames(stack: str, text: str) -> str:
     stack = stack.rstrip()
     text = text.rstrip()
     frames = [*FRAME.finditer(text)]
-    if not frames or not stack.endswith(text) or RELAYED.match(text):
+    if not frames or not stack.endswith(text) or DATALOADER_RERAISE.match(text):
         return stack
     before = TRACEBACK.sub("", text[: frames[0].start()])
     after = text[frames[-1].end() :].splitlines()
@@ -180,41 +181,41 @@ def _cause_in(stack: str) -> str:
     # Skip the last frame's source line, and the ^^^ markers under it.
     while lines and (not lines[0].strip() or lines[0].startswith(" ")):
         del lines[0]
-    said = " ".join(" ".join(lines).split())
-    said = MODULE.sub("", said).removeprefix("SystemExit: ")
-    if said.isdigit():
-        said = f"exit code {said}"
+    message = " ".join(" ".join(lines).split())
+    message = MODULE_PREFIX.sub("", message).removeprefix("SystemExit: ")
+    if message.isdigit():
+        message = f"exit code {message}"
     # Cut a long message in the middle: its start has the problem, and its end the remedy.
-    if len(said) > CAUSE_CHARS_MAX:
-        said = f"{said[: CAUSE_CHARS_MAX // 2]} … {said[-CAUSE_CHARS_MAX // 2 :]}"
-    where = own_line([(frame[1], frame[2]) for frame in reversed(frames)])
-    return f"{said}, {where}" if where else said
+    if len(message) > CAUSE_CHARS_MAX:
+        message = f"{message[: CAUSE_CHARS_MAX // 2]} … {message[-CAUSE_CHARS_MAX // 2 :]}"
+    where = own_line([(frame["file"], frame["line"]) for frame in reversed(frames)])
+    return f"{message}, {where}" if where else message
 
 
 def failure_table(name: str, failures: Sequence[Failure]) -> str:
     """Return a table of the failures, in torchrun's form. `name` is the script that was run."""
     first = first_failure(failures)
     others = [
-        _described(number, failure, first)
+        _table_entry(number, failure, root=first)
         for number, failure in enumerate(failures)
         if failure is not first
     ]
     return "\n".join(
         [
-            "=" * WIDTH,
+            "=" * TABLE_WIDTH,
             f"{name} FAILED",
-            "-" * WIDTH,
+            "-" * TABLE_WIDTH,
             "Failures:",
             *(others or ["  <NO_OTHER_FAILURES>"]),
-            "-" * WIDTH,
+            "-" * TABLE_WIDTH,
             "Root Cause (first observed failure):",
-            _described(failures.index(first), first, None),
-            "=" * WIDTH,
+            _table_entry(failures.index(first), first, root=None),
+            "=" * TABLE_WIDTH,
         ]
     )
 
 
-def hand_on_error_file(failure: Failure, target: str) -> None:
+def copy_error_file(failure: Failure, target: str) -> None:
     """Copy the failure's error file to `target`, if the file exists and `target` is not empty.
 
     Whoever starts the agent can ask for this copy by setting the agent's TORCHELASTIC_ERROR_FILE.
@@ -224,7 +225,7 @@ def hand_on_error_file(failure: Failure, target: str) -> None:
             shutil.copyfile(failure.files.error_file, target)
 
 
-def _described(number: int, failure: Failure, root: Failure | None) -> str:
+def _table_entry(number: int, failure: Failure, root: Failure | None) -> str:
     """Return one entry of the table. `root` is the root cause, or None for the root's own entry."""
     status = failure.status
     # As in torchrun's table, a death by signal N is shown as the exit code -N.
@@ -236,7 +237,7 @@ def _described(number: int, failure: Failure, root: Failure | None) -> str:
         stack = failure.raised.stack.strip()
     fields = {
         "cause": "the same" if root is not None and failure.cause == root.cause else failure.cause,
-        "time": datetime.datetime.fromtimestamp(int(failure.since)).isoformat(sep="_"),
+        "time": datetime.datetime.fromtimestamp(int(failure.began_at)).isoformat(sep="_"),
         "host": socket.gethostname(),
         "group": failure.group,
         "rank": f"{failure.rank} (local_rank: {failure.local_rank})",

@@ -11,7 +11,7 @@ The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
     GO        from the agent  It carries four descriptors: a file that says what to run, and the
                               three standard streams. If the channel closes instead, this process
                               exits, since the agent no longer needs it.
-    GOING     to the agent    The script is about to begin.
+    STARTED   to the agent    The script is about to begin.
     IMPORTED  to the agent    The script is importing torch. The message names the environment
                               variables that the script has changed so far.
     PROBLEM   to the agent    The script or program could not be run. The message says why.
@@ -42,7 +42,7 @@ from everstep.monitor.step_hook import count_steps
 
 READY = b"S"
 GO = b"G"
-GOING = b"R"
+STARTED = b"R"
 IMPORTED = b"T"
 PROBLEM = b"E"
 GO_DESCRIPTORS = 4
@@ -54,8 +54,9 @@ MODULE = "module"
 COMMAND = "command"
 
 # A worker exits with this code if it never reached its script. The channel tells the agent why.
-NOT_RUN = 126
+CODE_NOT_RUN = 126
 
+STDERR_FD = 2
 PR_SET_PDEATHSIG = 1
 # These are the indexes of `arg_start` and `arg_end` among the fields that follow the name in
 # /proc/self/stat. proc(5) numbers them 48 and 49.
@@ -66,7 +67,7 @@ _prctl = ctypes.CDLL(None, use_errno=True).prctl
 
 # The ids of this process and of its main thread. A forked child inherits them. They tell the child
 # its parent's pid, and whether the fork happened on the parent's main thread.
-_own_ids: tuple[int, int] = (0, 0)
+_pid_and_main_thread: tuple[int, int] = (0, 0)
 
 
 def main() -> None:
@@ -82,13 +83,13 @@ def main() -> None:
         tie_to_agent(int(agent_pid))
         _preload(modules, search_path)
         channel.send(READY)
-        word, fds, _, _ = socket.recv_fds(channel, len(GO), GO_DESCRIPTORS)
-        if not word:
-            os._exit(NOT_RUN)
-        run_as, target, args = _take_work(fds)
+        message, fds, _, _ = socket.recv_fds(channel, len(GO), GO_DESCRIPTORS)
+        if not message:
+            os._exit(CODE_NOT_RUN)
+        run_as, target, args = _adopt_launch(fds)
     except (OSError, ImportError) as error:
-        tell_problem(channel, str(error))
-        os._exit(NOT_RUN)
+        send_problem(channel, str(error))
+        os._exit(CODE_NOT_RUN)
     run(channel, run_as, target, args)
 
 
@@ -97,18 +98,18 @@ def tie_to_agent(agent_pid: int) -> None:
 
     Call it on the main thread. Raises OSError if the prctl() call fails.
     """
-    global _own_ids
+    global _pid_and_main_thread
     die_with_parent(agent_pid)
-    _own_ids = (os.getpid(), threading.get_ident())
+    _pid_and_main_thread = (os.getpid(), threading.get_ident())
     os.register_at_fork(after_in_child=_tie_child_to_parent)
 
 
 def _tie_child_to_parent() -> None:
     """Make a new child die with its parent, if it was forked on the parent's main thread."""
-    global _own_ids
-    parent_pid, parent_main_thread = _own_ids
+    global _pid_and_main_thread
+    parent_pid, parent_main_thread = _pid_and_main_thread
     forking_thread = threading.get_ident()
-    _own_ids = (os.getpid(), forking_thread)
+    _pid_and_main_thread = (os.getpid(), forking_thread)
     # The kernel sends the parent-death signal when the forking thread ends. Any thread but the main
     # one may end while the parent lives on, which would kill the child too early.
     if forking_thread == parent_main_thread:
@@ -147,16 +148,17 @@ def _preload(modules: str, search_path: str) -> None:
     set_title(["everstep-standby"])
 
 
-def _take_work(fds: list[int]) -> tuple[str, str, list[str]]:
+def _adopt_launch(fds: list[int]) -> tuple[str, str, list[str]]:
     """Adopt the environment, the working folder and the streams that came with GO.
 
     Returns how to run the target, the target, and its arguments.
     """
-    with open(fds[0], "rb") as file:
+    work_fd, *stream_fds = fds
+    with open(work_fd, "rb") as file:
         # The descriptor shares its offset with the agent's, which has just written the file.
         file.seek(0)
         work = json.load(file)
-    for number, fd in enumerate(fds[1:]):
+    for number, fd in enumerate(stream_fds):
         os.dup2(fd, number)
         os.close(fd)
     os.environ.clear()
@@ -165,13 +167,13 @@ def _take_work(fds: list[int]) -> tuple[str, str, list[str]]:
     return work["run_as"], work["target"], work["args"]
 
 
-def tell_problem(channel: socket.socket, text: str) -> None:
+def send_problem(channel: socket.socket, text: str) -> None:
     """Tell the agent why the script could not be run, if the agent still listens."""
     with contextlib.suppress(OSError):
         channel.send(PROBLEM + text.encode(errors="replace")[:PROBLEM_BYTES_MAX])
 
 
-class _AwaitTorch:
+class _TorchImportHook:
     """An import hook that tells the agent when the script imports torch.
 
     It stands first in `sys.meta_path` until then, and never finds a module itself.
@@ -219,9 +221,9 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     if run_as != COMMAND:
         show_stacks_on_request()
         # With this, a crash in C shows the lines of Python that led there.
-        faulthandler.enable(file=2)
+        faulthandler.enable(file=STDERR_FD)
     with contextlib.suppress(OSError):
-        channel.send(GOING)
+        channel.send(STARTED)
     if run_as == COMMAND:
         _exec(channel, [target, *args])
     _write_whole_lines_if_shared()
@@ -255,7 +257,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
                 sys.path.insert(0, os.path.abspath(target))
             else:
                 set_first_path(os.path.dirname(os.path.realpath(target)))
-                code = _load(target, namespace)
+                code = _compile_script(target, namespace)
     except BaseException as error:
         write_error(error, None)
         _show_with_traceback(error, None)
@@ -267,8 +269,9 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
         if code is not None:
             exec(code, namespace)
         else:
-            # The second argument is `alter_argv`. It is False for a folder or an archive.
-            run_module_as_main(module, module != "__main__")
+            # A folder or an archive is run as `__main__`, and keeps its argv.
+            alter_argv = module != "__main__"
+            run_module_as_main(module, alter_argv)
     except BaseException as error:
         script_traceback = error.__traceback__.tb_next if error.__traceback__ else None
         write_error(error, script_traceback)
@@ -299,7 +302,7 @@ def _report_import_of_torch(channel: socket.socket) -> None:
         _send_imported(channel, [])
         channel.close()
     else:
-        sys.meta_path.insert(0, _AwaitTorch(channel))
+        sys.meta_path.insert(0, _TorchImportHook(channel))
 
 
 def _exec(channel: socket.socket, command: list[str]) -> None:
@@ -314,8 +317,8 @@ def _exec(channel: socket.socket, command: list[str]) -> None:
         hint = ""
         if isinstance(error, PermissionError):
             hint = f"; make it executable: {shell_command('chmod', '+x', command[0])}"
-        tell_problem(channel, f"{command[0]}: {error}{hint}")
-        os._exit(NOT_RUN)
+        send_problem(channel, f"{command[0]}: {error}{hint}")
+        os._exit(CODE_NOT_RUN)
 
 
 def _is_folder_or_archive(target: str) -> bool:
@@ -335,7 +338,7 @@ def set_first_path(folder: str) -> None:
         sys.path.insert(0, folder)
 
 
-def _load(target: str, namespace: dict[str, object]) -> types.CodeType:
+def _compile_script(target: str, namespace: dict[str, object]) -> types.CodeType:
     """Compile the script, and give its namespace the names that the interpreter would set."""
     path = os.path.abspath(target)
     with io.open_code(path) as file:
@@ -351,8 +354,10 @@ def _forget_file(namespace: dict[str, object]) -> None:
     namespace.pop("__cached__", None)
 
 
-def _show_with_traceback(error: BaseException, stripped: types.TracebackType | None) -> None:
-    """Make the interpreter print `stripped` as the traceback when this exception reaches it.
+def _show_with_traceback(
+    error: BaseException, script_traceback: types.TracebackType | None
+) -> None:
+    """Make the interpreter print only `script_traceback` when this exception reaches it.
 
     That keeps the launcher's frames out of what the user reads. If another worker has shown the
     same exception, nothing is printed. If the exception only results from another worker's death,
@@ -366,12 +371,12 @@ def _show_with_traceback(error: BaseException, stripped: types.TracebackType | N
         kind: type[BaseException], value: BaseException, _: types.TracebackType | None
     ) -> None:
         sys.excepthook = original_hook
-        value.__traceback__ = sys.last_traceback = stripped
+        value.__traceback__ = sys.last_traceback = script_traceback
         try:
             if line := line_for_lost_peer(value):
                 sys.stderr.write(line)
             elif not was_shown_before(value):
-                original_hook(kind, value, stripped)
+                original_hook(kind, value, script_traceback)
         finally:
             _forget_file(vars(sys.modules["__main__"]))
 

@@ -29,16 +29,21 @@ from everstep.launcher.named_groups import (
     groups_in_total,
     groups_to_choose_from,
     may_change_group,
-    number_in_group,
+    placement_in_group,
     split_devices,
 )
 from everstep.launcher.option_kinds import AUTO
 from everstep.launcher.option_table import SCRIPT
-from everstep.launcher.options import Values, read
+from everstep.launcher.options import ParsedOptions, read
 from everstep.monitor.reader import MonitorSettings
 from everstep.settings import receiver, spelling
 from everstep.settings.config import check_job_id, is_loopback, job_token, name_in
-from everstep.settings.rendezvous_conf import NodeNumber, RendezvousConf, rendezvous_conf, scheduled
+from everstep.settings.rendezvous_conf import (
+    NodePlacement,
+    RendezvousConf,
+    rendezvous_conf,
+    scheduled,
+)
 from everstep.settings.worker_environment import without_job
 
 SHUTDOWN_TIMEOUT_S = 30  # torchrun's default
@@ -60,8 +65,8 @@ class RunAs(enum.Enum):
 class JobSettings:
     """Says what to run, on how many nodes, where they meet, and what follows a failure."""
 
-    # The parsed options (option_table.py). An option without a field below is read from here.
-    said: Values
+    # An option (option_table.py) without a field below is read from here.
+    options: ParsedOptions
     run_as: RunAs
     # Workers run in this interpreter, with -u. As under torchrun, PYTHON_EXEC may name it.
     python: str
@@ -108,6 +113,11 @@ class JobSettings:
     notify: receiver.Receiver | None = None
 
     @property
+    def workers_on_node(self) -> int:
+        """The number of workers on this node, in all its groups together."""
+        return self.node.local_world_size * max(1, len(self.replica_groups))
+
+    @property
     def token_file(self) -> Path | None:
         """Return the path of the job's token file, or None if no file was given."""
         return Path(self.rendezvous.token_file) if self.rendezvous.token_file else None
@@ -117,100 +127,101 @@ def settings_of(arguments: Sequence[str], environ: Mapping[str, str]) -> JobSett
     """Return the settings of `everstep run ARGUMENTS` on this machine. Raises ConfigError."""
     # If a worker of another job has started this command, drop the variables of that job.
     environ = without_job(environ)
-    values = read(arguments, environ)
-    if values.print_completion:
-        sys.stdout.write(completion(values.print_completion))
+    options = read(arguments, environ)
+    if options.print_completion:
+        sys.stdout.write(completion(options.print_completion))
         raise SystemExit(0)
-    if values.ft_control_only:
+    if options.ft_control_only:
         raise ConfigError(
             "--ft-control-only is not supported: run `everstep lighthouse` on that host"
         )
-    if not values.script:
+    if not options.script:
         make_parser().error(f"the following arguments are required: {SCRIPT}")
-    return job_settings(values, this_machine(environ))
+    return job_settings(options, this_machine(environ))
 
 
-def job_settings(values: Values, machine: Machine) -> JobSettings:
+def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
     """Combine the options with the machine's devices and environment.
 
     Raises ConfigError if the options contradict each other or do not fit the machine. This may make
     a DNS lookup, to find out whether an endpoint is this machine.
     """
-    for name in ("lighthouse", "token_file", "tls_ca"):
-        if values.is_given(name) and not getattr(values, name):
-            raise ConfigError(f"{values.named(name)} is empty: give it a value, or leave it out")
-    conf = _conf(values)
-    number = scheduled(machine.environ)
-    if values.is_given("node_rank"):
-        # `is_default` makes this number the node's rank, unless `--rdzv-conf ranks` is given.
-        number = NodeNumber(number=values.node_rank, is_default=True)
-    meeting = where_to_meet(values, number.number, machine)
-    groups = group_ids(values, number, meeting, machine.hostname)
-    workers = _workers_per_node(values, len(groups), machine)
-    name = values.local_addr or machine.hostname
+    for host in ("lighthouse", "token_file", "tls_ca"):
+        if options.is_given(host) and not getattr(options, host):
+            raise ConfigError(f"{options.named(host)} is empty: give it a value, or leave it out")
+    conf = _rendezvous_conf(options)
+    placement = scheduled(machine.environ)
+    if options.is_given("node_rank"):
+        placement = NodePlacement(number=options.node_rank, is_default_rank=True)
+    meeting = where_to_meet(options, placement.number, machine)
+    groups = group_ids(options, placement, meeting, machine.hostname)
+    workers = _workers_per_node(options, len(groups), machine)
+    host = options.local_addr or machine.hostname
     spec = conf.spec(
-        node_id=f"{name}_{machine.pid}",
+        node_id=f"{host}_{machine.pid}",
         nonce="",
-        nodes=values.nnodes,
-        number=number_in_group(values, number, groups, conf.ranks),
+        nodes=options.nnodes,
+        placement=placement_in_group(options, placement, groups, conf.ranks),
     )
-    policy = _restart_policy(values, groups)
-    run_as = _run_as(values)
+    policy = _restart_policy(options, groups)
+    run_as = _run_as(options)
     python = spelling.path(spelling.variable(machine.environ, "PYTHON_EXEC")) or machine.python
-    may_move = may_change_group(values, number, groups)
+    may_move = may_change_group(options, placement, groups)
     node = msgspec.structs.replace(
         spec,
-        machine=values.node_name or conf.node_id or name,
-        max_restarts=_max_restarts(values),
-        role=values.role,
+        machine=options.node_name or conf.node_id or host,
+        max_restarts=_max_restarts(options),
+        role=options.role,
         local_world_size=workers,
         any_group=may_move and spec.ranks is not RankPolicy.INFRASTRUCTURE,
-        groups_to_choose_from=groups_to_choose_from(values, number, groups),
-        min_healthy=values.nnodes[0] if policy is RestartPolicyName.MIN_HEALTHY else 0,
-        failures_max=values.max_node_failures,
+        groups_to_choose_from=groups_to_choose_from(options, placement, groups),
+        min_healthy=options.min_nodes if policy is RestartPolicyName.MIN_HEALTHY else 0,
+        failures_max=options.max_node_failures,
     )
     can_use_standbys = run_as is not RunAs.COMMAND and python == machine.python
     return JobSettings(
-        said=values,
+        options=options,
         run_as=run_as,
         python=python,
         environment=_inherited_environment(conf, machine.environ),
-        use_standbys=can_use_standbys and not values.no_standby,
+        use_standbys=can_use_standbys and not options.no_standby,
         node=node,
         replica_groups=groups,
-        replica_groups_total=groups_in_total(values, meeting, len(groups)),
-        devices=split_devices(values, len(groups), machine.devices),
-        has_automatic_groups=values.replica_groups == AUTO,
+        replica_groups_total=groups_in_total(options, meeting, len(groups)),
+        devices=split_devices(options, len(groups), machine.devices),
+        has_automatic_groups=options.replica_groups == AUTO,
         restart_policy=policy,
-        has_automatic_restarts=values.max_restarts == AUTO,
-        job_id=_job_id(values, meeting, groups, machine.environ),
+        has_automatic_restarts=options.max_restarts == AUTO,
+        job_id=_job_id(options, meeting, groups, machine.environ),
         meeting=meeting,
         rendezvous=conf,
         token=_token(conf, meeting, machine.environ),
-        log_dir=Path(values.log_dir) if values.log_dir else None,
-        log_line_prefix=values.log_line_prefix_template
-        or machine.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"),
-        shutdown_timeout_s=_shutdown_timeout(values, machine.environ),
-        monitor=monitor_settings(values),
-        notify=receiver.receiver(values.notify or "", values.named("notify")),
+        log_dir=Path(options.log_dir) if options.log_dir else None,
+        log_line_prefix=(
+            options.log_line_prefix_template
+            or machine.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
+        ),
+        shutdown_timeout_s=_shutdown_timeout(options, machine.environ),
+        monitor=monitor_settings(options),
+        notify=receiver.receiver(options.notify or "", options.named("notify")),
     )
 
 
-def _max_restarts(values: Values) -> int:
+def _max_restarts(options: ParsedOptions) -> int:
     """Return the maximum number of restarts, and check the options around --restart-on-hang."""
-    if values.restart_on_hang and values.no_step_watch:
+    if options.restart_on_hang and options.no_step_watch:
         raise ConfigError(
-            f"{values.named('restart_on_hang')} needs the steps that "
-            f"{values.named('no_step_watch')} turns off; give one of them"
+            f"{options.named('restart_on_hang')} needs the steps that "
+            f"{options.named('no_step_watch')} turns off; give one of them"
         )
-    if values.hang_timeout is not None and not values.restart_on_hang:
+    if options.hang_timeout is not None and not options.restart_on_hang:
         raise ConfigError(
-            f"{values.named('hang_timeout')} says when --restart-on-hang acts: give that too"
+            f"{options.named('hang_timeout')} says when --restart-on-hang acts: give that too"
         )
-    if values.restart_on_hang and not values.is_given("max_restarts"):
+    if options.restart_on_hang and not options.is_given("max_restarts"):
         return RESTARTS_ON_HANG
     # `auto` is not a number. JobSettings carries it as `has_automatic_restarts` instead.
-    return 0 if values.max_restarts == AUTO else values.max_restarts
+    return 0 if options.max_restarts == AUTO else options.max_restarts
 
 
 def _inherited_environment(conf: RendezvousConf, environ: Mapping[str, str]) -> dict[str, str]:
@@ -229,39 +240,39 @@ def _inherited_environment(conf: RendezvousConf, environ: Mapping[str, str]) -> 
     return inherited
 
 
-def _run_as(values: Values) -> RunAs:
+def _run_as(options: ParsedOptions) -> RunAs:
     # --run-path overrides both -m and --no-python.
-    if values.run_path:
+    if options.run_path:
         return RunAs.SCRIPT
-    if values.module and values.no_python:
+    if options.module and options.no_python:
         raise ConfigError(
-            f"{values.named('module')} and {values.named('no_python')} contradict each other; "
+            f"{options.named('module')} and {options.named('no_python')} contradict each other; "
             "give one"
         )
-    if values.no_python:
+    if options.no_python:
         return RunAs.COMMAND
-    return RunAs.MODULE if values.module else RunAs.SCRIPT
+    return RunAs.MODULE if options.module else RunAs.SCRIPT
 
 
-def _conf(values: Values) -> RendezvousConf:
+def _rendezvous_conf(options: ParsedOptions) -> RendezvousConf:
     """Parse `--rdzv-conf`. A missing key defaults to the equivalent option, such as --tls-ca."""
-    if spelling.word(values.rdzv_conf.get("store_type", "tcp")) != "tcp":
+    if spelling.word(options.rdzv_conf.get("store_type", "tcp")) != "tcp":
         raise ConfigError(
-            f"{values.named('rdzv_conf')}: nodes meet at a lighthouse, so leave store_type out"
+            f"{options.named('rdzv_conf')}: nodes meet at a lighthouse, so leave store_type out"
         )
-    conf = rendezvous_conf(values.rdzv_conf)
-    if conf.group and values.has_groups:
+    conf = rendezvous_conf(options.rdzv_conf)
+    if conf.group and options.has_groups:
         raise ConfigError(
             f"--rdzv-conf group={conf.group}: each replica group has its own; leave it out"
         )
     ranks = conf.ranks
-    if not ranks and values.ft_use_infra_group_rank is not None:
-        ranks = "infrastructure" if values.ft_use_infra_group_rank else "previous"
+    if not ranks and options.ft_use_infra_group_rank is not None:
+        ranks = "infrastructure" if options.ft_use_infra_group_rank else "previous"
     return dataclasses.replace(
         conf,
         ranks=ranks,
-        token_file=conf.token_file or values.token_file or "",
-        tls_ca=conf.tls_ca or values.tls_ca or "",
+        token_file=conf.token_file or options.token_file or "",
+        tls_ca=conf.tls_ca or options.tls_ca or "",
     )
 
 
@@ -281,11 +292,11 @@ def _token(conf: RendezvousConf, meeting: Meeting, environ: Mapping[str, str]) -
     return token
 
 
-def _restart_policy(values: Values, groups: tuple[str, ...]) -> RestartPolicyName:
-    text = values.restart_policy or values.ft_restart_policy
+def _restart_policy(options: ParsedOptions, groups: tuple[str, ...]) -> RestartPolicyName:
+    text = options.restart_policy or options.ft_restart_policy
     if text is None:
         return RestartPolicyName.GROUP if groups else RestartPolicyName.ANY_FAILED
-    if text == RestartPolicyName.GROUP.value and not groups and values.replica_groups != AUTO:
+    if text == RestartPolicyName.GROUP.value and not groups and options.replica_groups != AUTO:
         raise ConfigError(
             "--restart-policy=group needs replica groups: give --replica-groups or "
             "--replica-group-id"
@@ -294,76 +305,77 @@ def _restart_policy(values: Values, groups: tuple[str, ...]) -> RestartPolicyNam
 
 
 def _job_id(
-    values: Values, meeting: Meeting, groups: tuple[str, ...], environ: Mapping[str, str]
+    options: ParsedOptions, meeting: Meeting, groups: tuple[str, ...], environ: Mapping[str, str]
 ) -> str:
-    is_given = values.is_given("rdzv_id")
-    job_id = values.rdzv_id if is_given else name_in(environ, "EVERSTEP_JOB_ID")
+    is_given = options.is_given("rdzv_id")
+    job_id = options.rdzv_id if is_given else name_in(environ, "EVERSTEP_JOB_ID")
     if is_given or job_id:
-        check_job_id(values.named("rdzv_id"), job_id)
+        check_job_id(options.named("rdzv_id"), job_id)
         return job_id
     # A job that no other node will join can have a random name.
-    is_private = values.nnodes[1] == 1 and (meeting.is_alone or not groups)
+    is_private = options.max_nodes == 1 and (meeting.is_alone or not groups)
     return secrets.token_hex(8) if is_private else "default"
 
 
-def _shutdown_timeout(values: Values, environ: Mapping[str, str]) -> float:
-    for given in (values.shutdown_timeout, values.workers_stop_timeout):
+def _shutdown_timeout(options: ParsedOptions, environ: Mapping[str, str]) -> float:
+    for given in (options.shutdown_timeout, options.workers_stop_timeout):
         if given is not None:
             return float(given)
     variable = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
     text = spelling.variable(environ, variable)
-    return spelling.SECONDS.of(text, variable) if text else float(SHUTDOWN_TIMEOUT_S)
+    return spelling.SECONDS.parse(text, variable) if text else float(SHUTDOWN_TIMEOUT_S)
 
 
-def monitor_settings(values: Values) -> MonitorSettings:
+def monitor_settings(options: ParsedOptions) -> MonitorSettings:
     """Return how hangs are detected, from the `--ft-*` options. Raises ConfigError."""
-    if values.ft_safety_factor < 1:
+    if options.ft_safety_factor < 1:
         raise ConfigError(
-            f"{values.named('ft_safety_factor')}={values.ft_safety_factor:g} must be at least 1, "
+            f"{options.named('ft_safety_factor')}={options.ft_safety_factor:g} must be at least 1, "
             "or every usual interval is a hang"
         )
-    given = dict(values.ft_rank_section_timeouts)
-    if values.is_given("ft_rank_heartbeat_timeout"):
-        given[HEARTBEAT] = values.ft_rank_heartbeat_timeout
-    if values.is_given("ft_rank_out_of_section_timeout"):
-        given[OUTSIDE] = values.ft_rank_out_of_section_timeout
+    given = dict(options.ft_rank_section_timeouts)
+    if options.is_given("ft_rank_heartbeat_timeout"):
+        given[HEARTBEAT] = options.ft_rank_heartbeat_timeout
+    if options.is_given("ft_rank_out_of_section_timeout"):
+        given[OUTSIDE] = options.ft_rank_out_of_section_timeout
     limits = LimitPolicy(
         given=given,
-        learns=values.ft_timeouts == "auto",
-        safety_factor=values.ft_safety_factor,
-        floor_s=values.ft_learned_timeout_floor,
-        mixed_floor_s=values.ft_learned_mixed_timeout_floor,
+        learns=options.ft_timeouts == "auto",
+        safety_factor=options.ft_safety_factor,
+        floor_s=options.ft_learned_timeout_floor,
+        mixed_floor_s=options.ft_learned_mixed_timeout_floor,
     )
-    if not 0 < values.ft_suspect_share <= 1:
-        raise ConfigError(f"{values.named('ft_suspect_share')} must be above 0, and at most 1")
+    if not 0 < options.ft_suspect_share <= 1:
+        raise ConfigError(f"{options.named('ft_suspect_share')} must be above 0, and at most 1")
     hang = HangPolicy(
-        soft_share=values.ft_suspect_share,
-        initial_s=values.ft_initial_rank_heartbeat_timeout,
+        soft_share=options.ft_suspect_share,
+        initial_s=options.ft_initial_rank_heartbeat_timeout,
         limits=limits,
-        stopped_s=values.ft_stopped_timeout,
-        uninterruptible_s=values.ft_uninterruptible_timeout,
+        stopped_s=options.ft_stopped_timeout,
+        uninterruptible_s=options.ft_uninterruptible_timeout,
     )
     return MonitorSettings(
         hang=hang,
-        termination_signal=values.ft_rank_termination_signal,
-        kill_after_s=values.ft_kill_after,
+        termination_signal=options.ft_rank_termination_signal,
+        kill_after_s=options.ft_kill_after,
     )
 
 
-def _workers_per_node(values: Values, groups: int, machine: Machine) -> int:
+def _workers_per_node(options: ParsedOptions, groups: int, machine: Machine) -> int:
     """Return how many workers each replica group has on this node.
 
     For `auto` and `gpu` that is the group's share of the devices.
     """
-    text = values.nproc_per_node
-    name = values.named("nproc_per_node")
+    text = options.nproc_per_node
+    name = options.named("nproc_per_node")
     # `machine.devices` does not list ROCm GPUs, so with a ROCm build an empty list proves nothing.
     has_no_gpus = not machine.devices and machine.accelerator != "hip"
     if text == "cpu" or (text == "auto" and has_no_gpus):
         return machine.cpus
     if text in ("gpu", "auto") and machine.devices:
-        shares = groups if groups > 1 and not values.share_devices else 1
-        return len(machine.devices) // shares
+        if groups > 1 and not options.share_devices:
+            return len(machine.devices) // groups
+        return len(machine.devices)
     if text in ("gpu", "auto", "xpu"):
         why = (
             "the installed torch has no CUDA"

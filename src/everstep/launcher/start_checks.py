@@ -22,8 +22,7 @@ def check_start(settings: JobSettings) -> None:
             "`srun everstep run ...`",
             task.job,
         )
-    # `replica_groups` names the groups on this node. It is empty in a job without replica groups.
-    workers = settings.node.local_world_size * max(1, len(settings.replica_groups))
+    workers = settings.workers_on_node
     cpus = len(os.sched_getaffinity(0))
     if task.job and cpus < workers:
         log.warning(

@@ -5,7 +5,7 @@ Each worker is an interpreter of its own, which begins in script.py. It is eithe
 
 The first start of a script always gets a new interpreter, since the script may set environment
 variables before it imports torch. When the script imports torch, the worker reports which variables
-the script has changed. If none of them can affect an import (see READ_LATER), a standby is
+the script has changed. If none of them can affect an import (see LATE_READ_PREFIXES), a standby is
 prepared. The worker's next start uses that standby, which saves several seconds.
 """
 
@@ -23,6 +23,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
 from everstep.errors import EverstepError
 from everstep.launcher import script
@@ -30,17 +31,17 @@ from everstep.launcher.death_watch import WatchedProcess
 from everstep.launcher.settings import RunAs
 from everstep.net.memory_file import memory_file
 
-# The timeout for a new interpreter to start. Thousands may load from a shared file system at once.
-READY_S = 120.0
-# The timeout for a standby to import its modules.
-IMPORT_S = 600.0
+# Thousands of new interpreters may load from a shared file system at once.
+READY_TIMEOUT_S = 120.0
+IMPORT_TIMEOUT_S = 600.0
 # The timeout from GO, the message that tells a waiting interpreter what to run, until that begins.
-EXEC_S = 30.0
+GO_TIMEOUT_S = 30.0
+END_OF_FILE = b""
 # This argument makes room for the worker's title in `ps`, which overwrites the arguments.
-PADDING = "." * 4096
-# Each interpreter is started as `python -c CODE`, which puts the current folder into `sys.path`.
-# CODE removes that folder first, since a file in it could shadow a standard module.
-CODE = """\
+TITLE_PADDING = "." * 4096
+# Each interpreter is started with `python -c`, which puts the current folder into `sys.path`. This
+# code removes that folder first, since a file in it could shadow a standard module.
+BOOTSTRAP_CODE = """\
 import sys
 if not getattr(sys.flags, 'safe_path', False): del sys.path[0]
 from everstep.launcher.script import main
@@ -48,7 +49,7 @@ main()"""
 # The prefixes of the only variables that may differ between a standby and the worker it becomes.
 # These variables identify a worker, or are first read when a device or a process group is set up.
 # The standby may already have read any other variable, at its start or during an import.
-READ_LATER = (
+LATE_READ_PREFIXES = (
     "RANK",
     "LOCAL_",
     "GROUP_",
@@ -118,6 +119,15 @@ class _Interpreter:
     environment: Mapping[str, str]
 
 
+class _Descriptors(NamedTuple):
+    """The descriptors that travel with GO."""
+
+    # This file says what to run.
+    launch_file: int
+    # stdin, stdout and stderr.
+    streams: tuple[int, ...]
+
+
 class Starter:
     """Starts workers, and uses a standby if its environment fits. Any thread may call it.
 
@@ -130,13 +140,13 @@ class Starter:
         self._settings = standbys or Standbys()
         # One long-lived thread starts all interpreters. They use PR_SET_PDEATHSIG to die with the
         # agent, but the kernel sends that signal as soon as the *thread* that started them ends.
-        self._parent = concurrent.futures.ThreadPoolExecutor(1, "everstep-starter")
+        self._spawning_thread = concurrent.futures.ThreadPoolExecutor(1, "everstep-starter")
         self._lock = threading.Lock()
         self._standbys: list[_Interpreter] = []
-        self._loading = threading.Lock()
+        self._loading_lock = threading.Lock()
         # This limits how many threads wait to load a standby. They could pile up if a script fails
         # repeatedly, faster than torch loads.
-        self._loaders = threading.Semaphore(self._settings.count)
+        self._loader_slots = threading.Semaphore(self._settings.count)
         self._is_closed = threading.Event()
 
     def start(self, launch: Launch) -> WatchedProcess:
@@ -149,11 +159,9 @@ class Starter:
                 # A standby may have died while it waited. Then the next one is tried.
                 with contextlib.suppress(WorkerNotStarted):
                     return self._make_worker(standby, launch, fds)
-            # The first descriptor is the file that says what to run. Then come the three streams.
-            streams = fds[1:]
             # No standby is left that fits, so start a new interpreter that preloads nothing.
             interpreter = self._start_interpreter(
-                launch.environment, streams, Standbys(preload=()), READY_S
+                launch.environment, fds.streams, Standbys(preload=()), READY_TIMEOUT_S
             )
             return self._make_worker(interpreter, launch, fds)
 
@@ -162,11 +170,12 @@ class Starter:
 
         Raises WorkerNotStarted if the standby fails or times out while it starts or imports.
         """
-        with self._loading, open(os.devnull, "r+b") as nowhere:
+        with self._loading_lock, open(os.devnull, "r+b") as devnull:
             if len(self._standbys) >= self._settings.count or self._is_closed.is_set():
                 return
+            stdin = stdout = stderr = devnull.fileno()
             standby = self._start_interpreter(
-                environment, (nowhere.fileno(),) * 3, self._settings, IMPORT_S
+                environment, (stdin, stdout, stderr), self._settings, IMPORT_TIMEOUT_S
             )
             with self._lock:
                 self._standbys.append(standby)
@@ -181,7 +190,7 @@ class Starter:
     def close(self) -> None:
         self._is_closed.set()
         self._end_standbys()
-        self._parent.shutdown(wait=False)
+        self._spawning_thread.shutdown(wait=False)
 
     def _end_standbys(self) -> None:
         with self._lock:
@@ -200,25 +209,25 @@ class Starter:
         timeout_s: float,
     ) -> _Interpreter:
         """Start an interpreter, and return it once it has imported its modules and waits for GO."""
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
+        agent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with child_end:
             args = [
-                str(theirs.fileno()),
+                str(child_end.fileno()),
                 str(os.getpid()),
                 modules.search_path,
                 ",".join(modules.preload),
-                PADDING,
+                TITLE_PADDING,
             ]
-            command = [self._python, "-u", "-c", CODE, *args]
+            command = [self._python, "-u", "-c", BOOTSTRAP_CODE, *args]
             try:
-                spawned = self._parent.submit(
-                    _spawn, command, environment, streams, theirs.fileno()
+                spawned = self._spawning_thread.submit(
+                    _spawn, command, environment, streams, child_end.fileno()
                 )
                 pid = spawned.result()
             except (OSError, ValueError, RuntimeError) as error:
-                ours.close()
+                agent_end.close()
                 raise WorkerNotStarted(f"{self._python} could not be started: {error}") from error
-        interpreter = _Interpreter(pid, ours, environment)
+        interpreter = _Interpreter(pid, agent_end, environment)
         try:
             _expect(interpreter, script.READY, timeout_s)
         except WorkerNotStarted:
@@ -227,17 +236,17 @@ class Starter:
         return interpreter
 
     def _make_worker(
-        self, interpreter: _Interpreter, launch: Launch, fds: tuple[int, ...]
+        self, interpreter: _Interpreter, launch: Launch, fds: _Descriptors
     ) -> WatchedProcess:
         """Send GO to a waiting interpreter, which then becomes the worker."""
         # The worker's life counts from now, since a standby may have waited for hours.
         started_at = time.monotonic()
         try:
             _send_go(interpreter, launch.cpus, fds)
-            _expect(interpreter, script.GOING, EXEC_S)
+            _expect(interpreter, script.STARTED, GO_TIMEOUT_S)
             if launch.run_as is RunAs.COMMAND:
                 # The exec closes the channel, so end-of-file means that the program has begun.
-                _expect(interpreter, b"", EXEC_S)
+                _expect(interpreter, END_OF_FILE, GO_TIMEOUT_S)
         except WorkerNotStarted:
             self._discard(interpreter)
             raise
@@ -278,23 +287,25 @@ class Starter:
         """
         with channel:
             try:
-                word = channel.recv(script.MESSAGE_BYTES_MAX)
+                message = channel.recv(script.MESSAGE_BYTES_MAX)
             except OSError:
-                word = b""
-        if not word.startswith(script.IMPORTED):
+                message = b""
+        if not message.startswith(script.IMPORTED):
             # The worker has ended without ever importing torch.
             return
-        # After its first byte, the message names the environment variables that the script changed.
-        changed = sorted(name for name in json.loads(word[1:]) if not name.startswith(READ_LATER))
-        if changed:
+        changed_variables = json.loads(message.removeprefix(script.IMPORTED))
+        affecting_imports = sorted(
+            name for name in changed_variables if not name.startswith(LATE_READ_PREFIXES)
+        )
+        if affecting_imports:
             log.debug(
                 "the script sets %s before it imports torch: each start is a new interpreter",
-                ", ".join(changed),
+                ", ".join(affecting_imports),
             )
             return
         if self._is_closed.wait(self._settings.after_s):
             return
-        if not self._loaders.acquire(blocking=False):
+        if not self._loader_slots.acquire(blocking=False):
             return
         try:
             self.prepare_standby(launch.environment)
@@ -305,16 +316,16 @@ class Starter:
                     error,
                 )
         finally:
-            self._loaders.release()
+            self._loader_slots.release()
 
 
 def _fits(standby: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
     """Return whether two environments differ only in variables that no import reads."""
     differing = (name for name in {*standby, *wanted} if standby.get(name) != wanted.get(name))
-    return all(name.startswith(READ_LATER) for name in differing)
+    return all(name.startswith(LATE_READ_PREFIXES) for name in differing)
 
 
-def _send_go(interpreter: _Interpreter, cpus: frozenset[int], fds: tuple[int, ...]) -> None:
+def _send_go(interpreter: _Interpreter, cpus: frozenset[int], fds: _Descriptors) -> None:
     """Bind the interpreter to its CPUs, and send it GO. Raises WorkerNotStarted if either fails."""
     try:
         if cpus:
@@ -322,25 +333,25 @@ def _send_go(interpreter: _Interpreter, cpus: frozenset[int], fds: tuple[int, ..
                 os.sched_setaffinity(int(thread), cpus)
         # A signal such as SIGSTOP may have suspended the interpreter while it waited.
         os.kill(interpreter.pid, signal.SIGCONT)
-        socket.send_fds(interpreter.channel, [script.GO], list(fds))
+        socket.send_fds(interpreter.channel, [script.GO], [fds.launch_file, *fds.streams])
     except OSError as error:
         raise WorkerNotStarted(f"a starting worker has ended: {error}") from error
 
 
-def _expect(interpreter: _Interpreter, word: bytes, timeout_s: float) -> None:
-    """Wait for the interpreter's next message. Raises WorkerNotStarted unless that is `word`."""
+def _expect(interpreter: _Interpreter, expected: bytes, timeout_s: float) -> None:
+    """Wait for the interpreter's next message. Any but `expected` raises WorkerNotStarted."""
     # select() cannot watch descriptors above 1023, and a lighthouse in this process opens many.
     poller = select.poll()
     poller.register(interpreter.channel, select.POLLIN)
     if not poller.poll(timeout_s * 1000):
         raise WorkerNotStarted(f"nothing was heard of a starting worker for {timeout_s:g} s")
     try:
-        heard = interpreter.channel.recv(script.MESSAGE_BYTES_MAX)
+        message = interpreter.channel.recv(script.MESSAGE_BYTES_MAX)
     except OSError as error:
         raise WorkerNotStarted(f"a starting worker has ended: {error}") from error
-    if heard.startswith(script.PROBLEM):
-        raise WorkerNotStarted(heard[1:].decode(errors="replace"))
-    if heard != word:
+    if message.startswith(script.PROBLEM):
+        raise WorkerNotStarted(message.removeprefix(script.PROBLEM).decode(errors="replace"))
+    if message != expected:
         raise WorkerNotStarted(
             "the process ended before it came to the script; its stderr may say why"
         )
@@ -366,8 +377,8 @@ def _spawn(
 
 
 @contextlib.contextmanager
-def _descriptors(launch: Launch) -> Iterator[tuple[int, ...]]:
-    """Yield the descriptors for GO: a file that says what to run, and the three streams."""
+def _descriptors(launch: Launch) -> Iterator[_Descriptors]:
+    """Yield the descriptors for this launch, and close those that were opened for it."""
     work = {
         "run_as": launch.run_as.value,
         "target": launch.target,
@@ -390,4 +401,4 @@ def _descriptors(launch: Launch) -> Iterator[tuple[int, ...]]:
             else:
                 # The agent's own stream is closed.
                 streams.append(stack.enter_context(open(os.devnull, "r+b")).fileno())
-        yield (fd, *streams)
+        yield _Descriptors(fd, tuple(streams))

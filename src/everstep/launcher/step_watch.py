@@ -25,9 +25,9 @@ from everstep.link.node import NodeClient
 from everstep.monitor.reader import Monitor
 from everstep.monitor.step_probe import StepProbe, sights_of
 
-LOOK_S = 1.0
+POLL_S = 1.0
 # The polling interval is shortened so that the shortest stall limit spans this many polls.
-LOOKS_MIN = 10
+POLLS_PER_LIMIT_MIN = 10
 # After this many steps without a Manager, the script is assumed to train without one.
 STEPS_OF_TRAINING = 10
 
@@ -49,8 +49,7 @@ log = logging.getLogger("everstep.monitor")
 
 @dataclasses.dataclass(frozen=True)
 class _Rank:
-    # The worker's id in the rank monitor (monitor/reader.py).
-    number: int
+    monitor_id: int
     probe: StepProbe
     # This file is empty until the worker's script makes an es.Manager.
     steps_file: Path
@@ -60,16 +59,15 @@ class StepWatch:
     """Watches the workers of one start of a group on this node, on a thread of its own.
 
     Call `add` before each worker starts, then `start`, and `remove` when a worker has ended. The
-    thread ends with the last worker. Any thread may call `remove`, `excuse` and `end_hung`.
+    thread ends with the last worker. Any thread may call `remove`, `mark_stopping` and `end_hung`.
     """
 
     def __init__(
         self, settings: JobSettings, monitor: Monitor, client: NodeClient, round_: RoundInfo
     ) -> None:
-        # These are the parsed options of `everstep run`.
-        said = settings.said
-        self._is_wanted = not said.no_step_watch
-        self._may_act = said.restart_on_hang
+        options = settings.options
+        self._is_enabled = not options.no_step_watch
+        self._restarts_on_hang = options.restart_on_hang
         # Without a lighthouse, a Manager trains alone, and nobody else counts its steps.
         self._has_lighthouse = bool(
             settings.replica_groups or settings.environment.get("EVERSTEP_LIGHTHOUSE")
@@ -79,20 +77,19 @@ class StepWatch:
         # The rendezvous round in which these workers were started. Its `size` counts the nodes.
         self._round = round_
         policy = StallPolicy(
-            floor_s=said.ft_learned_timeout_floor,
-            safety_factor=said.ft_safety_factor,
-            timeout_s=said.hang_timeout,
+            floor_s=options.ft_learned_timeout_floor,
+            safety_factor=options.ft_safety_factor,
+            timeout_s=options.hang_timeout,
         )
         self._judge = StallJudge(policy)
-        self._look_s = min(
-            LOOK_S, max(min(policy.floor_s, self._judge.limit_s), LOOK_S) / LOOKS_MIN
-        )
+        shortest_limit_s = max(min(policy.floor_s, self._judge.limit_s), POLL_S)
+        self._poll_s = min(POLL_S, shortest_limit_s / POLLS_PER_LIMIT_MIN)
         self._ranks: dict[str, _Rank] = {}
         self._ended: set[str] = set()
         self._has_started = False
         self._is_over = threading.Event()
-        # True once the workers are being stopped. A lack of steps is then not a stall.
-        self._is_excused = False
+        # While the workers are being stopped, a lack of steps is not a stall.
+        self._is_stopping = False
         self._stall: Stall | None = None
         self._has_logged_stacks = False
         # True once the script has made a step without a Manager.
@@ -100,20 +97,20 @@ class StepWatch:
         # This is called once, when the script is seen to train without a Manager.
         self.on_training: Callable[[], None] | None = None
 
-    def add(self, name: str, number: int, steps_file: Path) -> None:
-        """Watch a worker that is about to start. `number` identifies it in the rank monitor."""
-        found = self._monitor.page_of(number)
-        if not self._is_wanted or found is None:
+    def add(self, name: str, monitor_id: int, steps_file: Path) -> None:
+        """Watch a worker that is about to start. monitor/reader.py gives it its `monitor_id`."""
+        # The worker writes its step count into this shared memory.
+        page = self._monitor.page_of(monitor_id)
+        if not self._is_enabled or page is None:
             return
-        # `found` is the descriptor and the mapping of the memory that the worker shares with the
-        # agent. The probe reads the worker's step count from there.
-        probe = StepProbe(*found)
+        descriptor, mapping = page
+        probe = StepProbe(descriptor, mapping)
         try:
             probe.open()
         except OSError as error:
             log.warning("the steps of %s are not watched: %s", name, error)
             return
-        self._ranks[name] = _Rank(number, probe, steps_file)
+        self._ranks[name] = _Rank(monitor_id, probe, steps_file)
 
     def start(self) -> None:
         self._has_started = True
@@ -129,43 +126,43 @@ class StepWatch:
             return
         self._ended.add(name)
         # Report the final step count, since a short script may run entirely between two polls.
-        self._tell_steps(rank, rank.probe.stepped().steps)
+        self._report_steps(rank, rank.probe.stepped().steps)
         if self._has_started and len(self._ended) == len(self._ranks):
             self._is_over.set()
 
-    def excuse(self) -> None:
+    def mark_stopping(self) -> None:
         """Report no more stalls, because the workers are being stopped."""
-        self._is_excused = True
+        self._is_stopping = True
 
     def end_hung(self) -> None:
         """End the rank that is most to blame for the stall, if there is a stall."""
         stall = self._stall
         rank = self._ranks.get(self._judge.suspect)
-        if stall is None or rank is None or self._is_excused:
+        if stall is None or rank is None or self._is_stopping:
             return
-        self.excuse()
+        self.mark_stopping()
         since = time.monotonic() - stall.for_s
         clock = Clock(Mechanism.HEARTBEAT, since, self._judge.limit_s)
-        self._monitor.end_rank(Hung(rank.number, f"no step for {stall.for_s:.0f} s", clock))
+        self._monitor.end_rank(Hung(rank.monitor_id, f"no step for {stall.for_s:.0f} s", clock))
 
     # ---- the watch's thread
 
     def _run(self) -> None:
         try:
-            while not self._is_over.wait(self._look_s):
-                self._look()
+            while not self._is_over.wait(self._poll_s):
+                self._poll()
         finally:
             for rank in self._ranks.values():
                 rank.probe.close()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         running = {name: rank for name, rank in self._ranks.items() if name not in self._ended}
         # A script with a Manager is left to the lighthouse, which knows what the script waits for.
-        if self._is_excused or any(map(self._is_member, running.values())):
+        if self._is_stopping or any(map(self._has_connected_manager, running.values())):
             return
         stepped = {name: rank.probe.stepped() for name, rank in running.items()}
         # Skip ranks that have made no step, and those whose script has ended (`at` is then 0).
-        stepped = {name: made for name, made in stepped.items() if made.steps and made.at}
+        stepped = {name: last for name, last in stepped.items() if last.steps and last.at}
         if not stepped:
             return
         stall = None
@@ -174,12 +171,13 @@ class StepWatch:
         if self._judge.note(stepped, time.monotonic()):
             stall = self._judge.judge(sights_of({name: running[name].probe for name in stepped}))
         # An *overdue* stall gets a rank killed, so no stall is overdue without `--restart-on-hang`.
-        if stall is not None and not self._may_act:
+        if stall is not None and not self._restarts_on_hang:
             stall = msgspec.structs.replace(stall, is_overdue=False)
         self._log(stall)
         self._stall = stall
         # The count is the highest of all ranks. The rank only serves to check for a Manager.
-        self._tell_steps(running[next(iter(stepped))], self._judge.steps)
+        any_rank = running[next(iter(stepped))]
+        self._report_steps(any_rank, self._judge.steps)
         # Stalled ranks on this node may just be waiting for busy ranks on another. So with several
         # nodes the decision is left to the lighthouse, which gets reports from all nodes. The
         # exception is a stall so long that it is overdue whatever the other nodes do.
@@ -188,8 +186,8 @@ class StepWatch:
         if self._round.size == 1 or self._judge.is_overdue_anywhere(stall):
             self.end_hung()
 
-    def _tell_steps(self, rank: _Rank, steps: int) -> None:
-        if not steps or self._is_member(rank):
+    def _report_steps(self, rank: _Rank, steps: int) -> None:
+        if not steps or self._has_connected_manager(rank):
             return
         self.has_stepped = True
         stall = None if self._ended.issuperset(self._ranks) else self._stall
@@ -213,7 +211,7 @@ class StepWatch:
         if not self._has_logged_stacks and (not stall.is_busy or stall.for_s >= BUSY_S):
             self._has_logged_stacks = True
             then = "Nothing is ended (--restart-on-hang would restart the workers)"
-            if self._may_act:
+            if self._restarts_on_hang:
                 then = "If this lasts, the workers are restarted (--restart-on-hang)"
             log.warning("%s. %s\n%s", detail, then, stall.stacks.rstrip())
         elif self._stall is None:
@@ -228,7 +226,7 @@ class StepWatch:
             )
             self._client.report(suspected)
 
-    def _is_member(self, rank: _Rank) -> bool:
+    def _has_connected_manager(self, rank: _Rank) -> bool:
         """Return whether the worker has made a Manager that talks to the lighthouse."""
         try:
             return self._has_lighthouse and rank.steps_file.stat().st_size > 0
@@ -244,13 +242,17 @@ def with_plugin(environment: dict[str, str], scratch: Path) -> dict[str, str]:
     imports torch would then load Everstep.
     """
     folder = scratch / "plugin"
-    about = folder / f"{_PLUGIN}-0.dist-info"
+    dist_info = folder / f"{_PLUGIN}-0.dist-info"
     try:
-        if not (about / "entry_points.txt").exists():
-            about.mkdir(parents=True, exist_ok=True)
+        if not (dist_info / "entry_points.txt").exists():
+            dist_info.mkdir(parents=True, exist_ok=True)
             (folder / f"{_PLUGIN}.py").write_text(_PLUGIN_SOURCE)
-            (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {_PLUGIN}\nVersion: 0\n")
-            (about / "entry_points.txt").write_text(f"[torch.backends]\nsteps = {_PLUGIN}:load\n")
+            (dist_info / "METADATA").write_text(
+                f"Metadata-Version: 2.1\nName: {_PLUGIN}\nVersion: 0\n"
+            )
+            (dist_info / "entry_points.txt").write_text(
+                f"[torch.backends]\nsteps = {_PLUGIN}:load\n"
+            )
     except OSError as error:
         log.warning("a program's steps are not watched: %s", error)
         return environment

@@ -20,12 +20,15 @@ from collections.abc import Callable, Mapping
 from everstep.errors import ConfigError
 from everstep.settings.config import is_ipv6, is_loopback
 
+ANY_PORT = 0
+ALL_INTERFACES = ""
 BACKLOG = 1024
 # The timeout for a group's previous store to free its port. It is long, since the process that
 # hosts the stores may still be loading torch.
-FREED_S = 60.0
-LOOK_S = 0.01
+PORT_RELEASE_TIMEOUT_S = 60.0
+BIND_RETRY_S = 0.01
 MESSAGE_BYTES_MAX = 65536
+STDIN_FD = 0
 
 
 class StoreHost:
@@ -40,9 +43,9 @@ class StoreHost:
         # The lock guards the process, the socket for commands to it, and the reserved ports.
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
-        self._orders: socket.socket | None = None
+        self._channel: socket.socket | None = None
         # The groups that have had a store before. The old store may hold its port a while longer.
-        self._opened: set[str] = set()
+        self._groups_with_old_store: set[str] = set()
         # Bound sockets, by group. Each reserves a port for the store that rank 0 will open.
         self._reserved: dict[str, socket.socket] = {}
 
@@ -51,71 +54,72 @@ class StoreHost:
         """The id of the process that hosts the stores, or 0 if none runs."""
         return self._process.pid if self._process is not None else 0
 
-    def open(self, group: str, host: str, port: int = 0) -> str:
+    def open(self, group: str, host: str, port: int = ANY_PORT) -> str:
         """Open a new store for the group, and return its HOST:PORT. Workers may connect at once.
 
-        Port 0 takes any free port. Raises ConfigError if this node cannot listen there.
+        Raises ConfigError if this node cannot listen there.
         """
         with self.listen(group, host, port) as listener:
             port = listener.getsockname()[1]
-            self._order(group, host, listener)
-        self._opened.add(group)
+            self._send_command(group, host, listener)
+        self._groups_with_old_store.add(group)
         return _joined(host, port)
 
-    def reserve(self, group: str, host: str, port: int = 0) -> str:
+    def reserve(self, group: str, host: str, port: int = ANY_PORT) -> str:
         """Return HOST:PORT for a store that the workers' rank 0 will open itself.
 
-        For port 0 this takes a free port and keeps it bound, so that nobody else is given it.
+        For ANY_PORT this takes a free port and keeps it bound, so that nobody else is given it.
         """
         if port:
             return _joined(host, port)
         with self._lock:
             if (old := self._reserved.pop(group, None)) is not None:
                 old.close()
-            bound = self._reserved[group] = socket.socket(_family(host))
+            bound = socket.socket(_family(host))
+            self._reserved[group] = bound
             # This socket never listens, so with SO_REUSEADDR rank 0 can still bind the same port.
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            bound.bind(("", 0))
+            bound.bind((ALL_INTERFACES, ANY_PORT))
         return _joined(host, bound.getsockname()[1])
 
     def close(self, group: str) -> None:
         """Close the group's store, if it has one."""
-        if self._orders is not None:
-            self._order(group, "", None)
+        if self._channel is not None:
+            self._send_command(group, host="", listener=None)
 
     def end(self) -> None:
         """End the process with all its stores, and free the reserved ports."""
         with self._lock:
             process = self._process
             self._process = None
-            if self._orders is not None:
-                self._orders.close()
+            if self._channel is not None:
+                self._channel.close()
             for bound in self._reserved.values():
                 bound.close()
         if process is not None:
             process.kill()
             process.wait()
 
-    def _order(self, group: str, host: str, listener: socket.socket | None) -> None:
+    def _send_command(self, group: str, host: str, listener: socket.socket | None) -> None:
         """Tell the process to serve the group's store on `listener`. None closes the store."""
         message = json.dumps([group, host]).encode()
         with self._lock:
             if listener is not None and self._process is None:
                 self._start()
-            assert self._orders is not None
+            assert self._channel is not None
             fds = [listener.fileno()] if listener is not None else []
             # If the process has ended, `on_end` reports that.
             with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-                socket.send_fds(self._orders, [message], fds)
+                socket.send_fds(self._channel, [message], fds)
 
     def _start(self) -> None:
-        if self._orders is not None:
-            self._orders.close()
-        self._orders, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
+        if self._channel is not None:
+            self._channel.close()
+        self._channel, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with child_end:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "everstep.launcher.store_host"],
-                stdin=theirs.fileno(),
+                stdin=child_end.fileno(),
                 env=dict(self._environment),
                 # Ctrl-C must not reach this process.
                 start_new_session=True,
@@ -137,12 +141,12 @@ class StoreHost:
         """Return a listening socket for the group's store. Raises ConfigError if binding fails."""
         # In most cases this binds all interfaces, for two reasons. A machine may resolve its own
         # name to a loopback address. And its public address may be on none of its interfaces.
-        # Only a loopback host, or an IP address with port 0 (any free port), is bound as given.
-        is_address = ":" in host or host.replace(".", "").isdigit()
-        bind = host if is_loopback(host) or (is_address and not port) else ""
+        is_ip_address = ":" in host or host.replace(".", "").isdigit()
+        binds_as_given = is_loopback(host) or (is_ip_address and port == ANY_PORT)
+        bind = host if binds_as_given else ALL_INTERFACES
         deadline = time.monotonic()
-        if port and group in self._opened:
-            deadline += FREED_S
+        if port and group in self._groups_with_old_store:
+            deadline += PORT_RELEASE_TIMEOUT_S
         while True:
             try:
                 return socket.create_server((bind, port), family=_family(host), backlog=BACKLOG)
@@ -154,7 +158,7 @@ class StoreHost:
                         f"the workers' store cannot listen on {host} port {port}: {why}; give "
                         "another --master-port, --master-addr or --local-addr"
                     ) from error
-            time.sleep(LOOK_S)
+            time.sleep(BIND_RETRY_S)
 
 
 def _family(host: str) -> socket.AddressFamily:
@@ -175,10 +179,10 @@ def serve() -> None:
     # torch's type stubs do not export this name.
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-    orders = socket.socket(fileno=os.dup(0))
+    channel = socket.socket(fileno=os.dup(STDIN_FD))
     stores: dict[str, TCPStore] = {}
     while True:
-        message, fds, _, _ = socket.recv_fds(orders, MESSAGE_BYTES_MAX, 1)
+        message, fds, _, _ = socket.recv_fds(channel, MESSAGE_BYTES_MAX, maxfds=1)
         if not message:
             # A normal exit would wait for the stores' threads.
             os.kill(os.getpid(), signal.SIGKILL)

@@ -31,6 +31,7 @@ import threading
 import time
 import tty
 from pathlib import Path
+from typing import NamedTuple
 
 from everstep.launcher.settings import JobSettings
 
@@ -40,15 +41,16 @@ PIPE_BYTES = 1 << 20
 # A line that grows longer than this is shown in several pieces.
 LINE_BYTES_MAX = 1 << 16
 # This matches what a terminal does not show as text: overwritten progress bars, and colour codes.
-NOT_SEEN = re.compile(r"^.*\r(?=[^\r\n])|\x1b\[[\d;?]*[A-Za-z]", re.MULTILINE)
+INVISIBLE_TEXT = re.compile(r"^.*\r(?=[^\r\n])|\x1b\[[\d;?]*[A-Za-z]", re.MULTILINE)
 # How long `last_words` waits for each stream to deliver the end of a dead worker's output.
-LAST_WORDS_S = 0.1
+LAST_WORDS_TIMEOUT_S = 0.1
 # The timeout for copying the remaining output of workers that have ended.
-DRAIN_S = 2.0
+DRAIN_TIMEOUT_S = 2.0
 # These are the descriptors of the streams, and also their bits in `--tee` and `--redirects`.
 STREAM_NUMBERS = {"stdout": 1, "stderr": 2}
 # This is the size of the C struct that holds a terminal's rows and columns.
 WINDOW_SIZE_BYTES = 8
+NOT_OPEN = -1
 
 log = logging.getLogger("everstep.launcher")
 
@@ -62,22 +64,22 @@ def make_log_folder(settings: JobSettings, scratch: Path) -> Path | None:
     if settings.log_dir is not None and str(settings.log_dir) == os.devnull:
         return None
     name = "".join(c if c.isalnum() or c in "-_." else "_" for c in settings.job_id)
-    # `said` holds the parsed options. These two map local ranks to bits of STREAM_NUMBERS.
-    is_asked_for = any((*settings.said.redirects.values(), *settings.said.tee.values()))
+    # These two options map local ranks to bits of STREAM_NUMBERS.
+    are_logs_requested = any((*settings.options.redirects.values(), *settings.options.tee.values()))
     try:
         if settings.log_dir is not None:
             settings.log_dir.mkdir(parents=True, exist_ok=True)
             folder = tempfile.mkdtemp(prefix=f"{name}_", dir=settings.log_dir)
         else:
             folder = tempfile.mkdtemp(
-                prefix=f"everstep_{name}_", dir=None if is_asked_for else scratch
+                prefix=f"everstep_{name}_", dir=None if are_logs_requested else scratch
             )
     except OSError as error:
         log.warning(
             "no log directory: %s; workers' output goes to the console, tracebacks are lost", error
         )
         return None
-    if is_asked_for:
+    if are_logs_requested:
         log.info("log directory set to: %s", folder)
     # The path is absolute, since a script may change its working folder.
     return Path(folder).absolute()
@@ -102,11 +104,21 @@ class WorkerFiles:
     def last_words(self) -> str:
         """Return the end of a dead worker's stderr or, if that is empty, the end of its stdout."""
         for stream in self.streams:
-            stream.join(LAST_WORDS_S)
+            stream.join(LAST_WORDS_TIMEOUT_S)
         for stream in reversed(self.streams):
-            if end := stream.end():
-                return end
+            if tail := stream.tail():
+                return tail
         return ""
+
+
+class _Output(NamedTuple):
+    """Says where a worker's stdout or stderr goes."""
+
+    # The descriptor that the worker gets. With None it writes to the agent's own stream.
+    fd: int | None
+    # This is "" if the stream has no log file.
+    log_path: str
+    is_shown: bool
 
 
 class WorkerLogs:
@@ -140,52 +152,48 @@ class WorkerLogs:
         if folder is not None:
             (folder / "error.json").unlink(missing_ok=True)
         earlier_streams = len(self._streams)
-        stdout, _, _ = self._open(local_rank, folder, "stdout")
-        stderr, path, is_shown = self._open(local_rank, folder, "stderr")
+        stdout = self._open(local_rank, folder, "stdout")
+        stderr = self._open(local_rank, folder, "stderr")
         error_file = f"{folder}/error.json" if folder is not None else ""
         streams = tuple(self._streams[earlier_streams:])
         return WorkerFiles(
-            stdout=stdout,
-            stderr=stderr,
+            stdout=stdout.fd,
+            stderr=stderr.fd,
             error_file=error_file,
-            log=path,
-            is_shown=is_shown,
+            log=stderr.log_path,
+            is_shown=stderr.is_shown,
             streams=streams,
         )
 
-    def _open(
-        self, local_rank: int, folder: Path | None, name: str
-    ) -> tuple[int | None, str, bool]:
-        """Open a worker's "stdout" or "stderr".
-
-        Returns the worker's descriptor, the path of the log file if there is one, and whether the
-        console shows the stream.
-        """
-        said = self._settings.said
+    def _open(self, local_rank: int, folder: Path | None, name: str) -> _Output:
+        """Open a worker's "stdout" or "stderr"."""
+        options = self._settings.options
         console = STREAM_NUMBERS[name]
-        is_tee = bool(said.tee[local_rank] & console)
-        is_redirected = bool(said.redirects[local_rank] & console)
+        is_tee = bool(options.tee[local_rank] & console)
+        is_redirected = bool(options.redirects[local_rank] & console)
         path = f"{folder}/{name}.log" if folder is not None and (is_tee or is_redirected) else ""
-        is_wanted = said.local_ranks_filter is None or local_rank in said.local_ranks_filter
-        is_shown = is_wanted and (is_tee or not path)
+        passes_rank_filter = (
+            options.local_ranks_filter is None or local_rank in options.local_ranks_filter
+        )
+        is_shown = passes_rank_filter and (is_tee or not path)
         if not path and not is_shown:
-            nowhere = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
-            self._write_ends.append(nowhere)
-            return nowhere, "", False
+            devnull = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+            self._write_ends.append(devnull)
+            return _Output(devnull, log_path="", is_shown=False)
         if not path:
             terminal = self._open_terminal(local_rank, console) if os.isatty(console) else None
-            return terminal, "", True
-        ours, theirs = os.pipe2(os.O_CLOEXEC)
+            return _Output(terminal, log_path="", is_shown=True)
+        agent_end, worker_end = os.pipe2(os.O_CLOEXEC)
         # If the system refuses a pipe of this size, the default size will do.
         with contextlib.suppress(OSError):
-            fcntl.fcntl(ours, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
-        self._write_ends.append(theirs)
+            fcntl.fcntl(agent_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+        self._write_ends.append(worker_end)
         line_filter = self._filter(name) if is_tee else None
-        shown = console if is_shown else None
-        stream = _Stream(ours, _File(path), shown, self._prefix(local_rank, is_tee), line_filter)
+        prefix = self._prefix(local_rank, is_tee)
+        stream = _Stream(agent_end, _File(path), console if is_shown else None, prefix, line_filter)
         stream.start()
         self._streams.append(stream)
-        return theirs, path, is_shown
+        return _Output(worker_end, path, is_shown)
 
     def _open_terminal(self, local_rank: int, console: int) -> int | None:
         """Return a pseudo-terminal for the worker, or None if the system has none left.
@@ -193,23 +201,23 @@ class WorkerLogs:
         If stdout and stderr go to the same console, they share a pseudo-terminal, which keeps their
         lines in order.
         """
-        where = local_rank, os.fstat(console).st_rdev
-        if where not in self._terminals:
+        terminal_key = local_rank, os.fstat(console).st_rdev
+        if terminal_key not in self._terminals:
             try:
-                ours, theirs = os.openpty()
+                agent_end, worker_end = os.openpty()
             except OSError:
                 return None
-            tty.setraw(theirs)
+            tty.setraw(worker_end)
             window_size = fcntl.ioctl(console, termios.TIOCGWINSZ, bytes(WINDOW_SIZE_BYTES))
-            fcntl.ioctl(theirs, termios.TIOCSWINSZ, window_size)
-            self._write_ends.append(theirs)
-            self._terminals[where] = theirs
+            fcntl.ioctl(worker_end, termios.TIOCSWINSZ, window_size)
+            self._write_ends.append(worker_end)
+            self._terminals[terminal_key] = worker_end
             has_several_groups = len(self._settings.replica_groups) > 1
             prefix = self._prefix(local_rank, is_tee=False) if has_several_groups else b""
-            stream = _Stream(ours, _File(os.devnull), console, prefix, None)
+            stream = _Stream(agent_end, _File(os.devnull), console, prefix, line_filter=None)
             stream.start()
             self._streams.append(stream)
-        return self._terminals[where]
+        return self._terminals[terminal_key]
 
     def started(self) -> None:
         """Close the agent's copies of the descriptors, now that the workers have theirs."""
@@ -224,11 +232,11 @@ class WorkerLogs:
         """
         # A stream ends only when the agent's write end is closed too, so close any that are left.
         self.started()
-        deadline = time.monotonic() + DRAIN_S
+        deadline = time.monotonic() + DRAIN_TIMEOUT_S
         for stream in self._streams:
             stream.join(max(0.0, deadline - time.monotonic()))
-        for file, _ in self._filters.values():
-            file.close()
+        for line_filter in self._filters.values():
+            line_filter.file.close()
 
     def _make_folder(self, local_rank: int) -> Path | None:
         if self._folder is None:
@@ -263,13 +271,13 @@ class WorkerLogs:
         """Return the filter that all workers share for this stream, if the options ask for one."""
         settings = self._settings
         words = (
-            settings.said.duplicate_stdout_filters
+            settings.options.duplicate_stdout_filters
             if name == "stdout"
-            else settings.said.duplicate_stderr_filters
+            else settings.options.duplicate_stderr_filters
         )
         if words and name not in self._filters:
             file = _File(f"{self._folder}/filtered_{name}.log")
-            self._filters[name] = file, tuple(word.encode() for word in words)
+            self._filters[name] = _Filter(file, tuple(word.encode() for word in words))
         return self._filters.get(name)
 
 
@@ -278,7 +286,7 @@ class _File:
 
     def __init__(self, path: str) -> None:
         self.path = path
-        self._fd = -1
+        self._fd = NOT_OPEN
         try:
             self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o666)
         except OSError as error:
@@ -286,23 +294,26 @@ class _File:
 
     def write(self, data: bytes) -> None:
         try:
-            while data and self._fd >= 0:
+            while data and self._fd != NOT_OPEN:
                 data = data[os.write(self._fd, data) :]
         except OSError as error:
             self._fail(error)
 
     def close(self) -> None:
-        if self._fd >= 0:
+        if self._fd != NOT_OPEN:
             os.close(self._fd)
-            self._fd = -1
+            self._fd = NOT_OPEN
 
     def _fail(self, error: OSError) -> None:
         log.warning("log file given up, training goes on: %s: %s", self.path, error.strerror)
         self.close()
 
 
-# A filter is a file and some words. Each line that has one of the words is copied to the file.
-_Filter = tuple[_File, tuple[bytes, ...]]
+class _Filter(NamedTuple):
+    """Each line that has one of the words is copied to the file."""
+
+    file: _File
+    words: tuple[bytes, ...]
 
 
 class _Stream(threading.Thread):
@@ -315,25 +326,25 @@ class _Stream(threading.Thread):
         self._fd = fd
         self._file = file
         # The stream of a pseudo-terminal has no log file, and is given /dev/null instead.
-        self.goes_to = "the console" if file.path == os.devnull else file.path
+        self.destination = "the console" if file.path == os.devnull else file.path
         self._console = console
         self._prefix = prefix
         self._filter = line_filter
         self._unfinished_line = b""
         self._is_terminal = console is not None and os.isatty(console)
-        self._end = b""
+        self._tail = b""
 
-    def end(self) -> str:
+    def tail(self) -> str:
         """Return the end of the output as a terminal shows it, but without colours.
 
         Any thread may call this.
         """
-        return NOT_SEEN.sub("", self._end.decode(errors="replace")).strip()
+        return INVISIBLE_TEXT.sub("", self._tail.decode(errors="replace")).strip()
 
     def run(self) -> None:
         """Copy the output until every process has closed the other end."""
         while chunk := self._read():
-            self._end = (self._end + chunk)[-LAST_WORDS_CHARS_MAX:]
+            self._tail = (self._tail + chunk)[-LAST_WORDS_CHARS_MAX:]
             self._file.write(chunk)
             if self._console is not None or self._filter is not None:
                 self._show(chunk)
@@ -357,9 +368,10 @@ class _Stream(threading.Thread):
             return
         lines = (self._unfinished_line + chunk).splitlines(keepends=True)
         # A final carriage return may be the first half of a CRLF, so that line is held back.
-        is_whole = not lines or lines[-1].endswith(b"\n") or len(lines[-1]) > LINE_BYTES_MAX
-        self._unfinished_line = b"" if is_whole else lines.pop()
-        shown = [self._prefix + line.rstrip(b"\r\n") + self._end_of(line) for line in lines]
+        self._unfinished_line = b""
+        if lines and not lines[-1].endswith(b"\n") and len(lines[-1]) <= LINE_BYTES_MAX:
+            self._unfinished_line = lines.pop()
+        shown = [self._prefix + line.rstrip(b"\r\n") + self._line_ending(line) for line in lines]
         if self._console is not None and shown:
             _write_console(self._console, b"".join(shown))
         if self._filter is not None:
@@ -371,7 +383,7 @@ class _Stream(threading.Thread):
             ]
             file.write(b"".join(matching))
 
-    def _end_of(self, line: bytes) -> bytes:
+    def _line_ending(self, line: bytes) -> bytes:
         """Return the line's ending. On a terminal a carriage return is kept, for progress bars."""
         return b"\r" if self._is_terminal and line.endswith(b"\r") else b"\n"
 

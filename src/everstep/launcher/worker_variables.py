@@ -16,13 +16,12 @@ RESTARTS_UNLIMITED = 2**31 - 1
 def common_environment(settings: JobSettings) -> dict[str, str]:
     """Return the variables that are the same for all workers of this agent."""
     environment = dict(settings.environment)
-    signal_names = [signal.Signals(number).name for number in settings.said.signals_to_handle]
+    signal_names = [signal.Signals(number).name for number in settings.options.signals_to_handle]
     environment["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(signal_names)
     environment["EVERSTEP_JOB_ID"] = settings.job_id
     environment.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
-    # As under torchrun, several workers on a node get one thread each. All groups' workers count.
-    workers_on_node = settings.node.local_world_size * max(1, len(settings.replica_groups))
-    if workers_on_node > 1:
+    # As under torchrun, several workers on a node get one thread each.
+    if settings.workers_on_node > 1:
         environment.setdefault("OMP_NUM_THREADS", "1")
     if settings.token is not None and not environment.get("EVERSTEP_TOKEN_FILE"):
         environment["EVERSTEP_TOKEN"] = os.fsdecode(settings.token)
@@ -44,12 +43,12 @@ def rank_environment(
     ranks = round_.workers
     assert ranks is not None, "the lighthouse has numbered them"
     host, _, port = round_.store.rpartition(":")
-    place = place_on_node(settings, start.group, local_rank)
+    index_on_node = local_rank_on_node(settings, start.group, local_rank)
     restarts_max = (
         RESTARTS_UNLIMITED if settings.has_automatic_restarts else settings.node.max_restarts
     )
     environment = dict(settings.environment) | {
-        "LOCAL_RANK": str(place),
+        "LOCAL_RANK": str(index_on_node),
         "RANK": str(ranks.base_rank + local_rank),
         # In torchrun's names a "group" is a node, and not a replica group.
         "GROUP_RANK": str(round_.rank),
@@ -65,7 +64,7 @@ def rank_environment(
         "TORCHELASTIC_RESTART_COUNT": str(start.restarts),
         "TORCHELASTIC_MAX_RESTARTS": str(restarts_max),
         "TORCHELASTIC_RUN_ID": settings.job_id,
-        "TORCHELASTIC_USE_AGENT_STORE": str(shares_store(settings)),
+        "TORCHELASTIC_USE_AGENT_STORE": str(agent_hosts_store(settings)),
     }
     # Only replica groups get the lighthouse's address. A job without replica groups trains without
     # a lighthouse, unless the user's own environment names one.
@@ -78,10 +77,11 @@ def rank_environment(
         environment["EVERSTEP_GROUPING"] = Grouping.WORLD.value
 
     devices = _devices_of(settings, start.group)
-    if settings.said.virtual_local_rank:
+    if settings.options.virtual_local_rank:
         # The worker sees only its own GPU, which is then its device 0.
         environment["LOCAL_RANK"] = "0"
-        environment["CUDA_VISIBLE_DEVICES"] = devices[place] if place < len(devices) else str(place)
+        device = devices[index_on_node] if index_on_node < len(devices) else str(index_on_node)
+        environment["CUDA_VISIBLE_DEVICES"] = device
     elif devices:
         environment["CUDA_VISIBLE_DEVICES"] = ",".join(devices)
     return environment
@@ -95,7 +95,7 @@ def _devices_of(settings: JobSettings, group: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in visible.split(",")) if visible else ()
 
 
-def place_on_node(settings: JobSettings, group: str, local_rank: int) -> int:
+def local_rank_on_node(settings: JobSettings, group: str, local_rank: int) -> int:
     """Return a worker's LOCAL_RANK. `local_rank` is its index within its group on this node.
 
     If `--replica-groups auto` has made each worker a group of its own, a worker keeps the
@@ -106,7 +106,7 @@ def place_on_node(settings: JobSettings, group: str, local_rank: int) -> int:
     return local_rank
 
 
-def shares_store(settings: JobSettings) -> bool:
+def agent_hosts_store(settings: JobSettings) -> bool:
     """Return whether an agent hosts the workers' store, instead of their rank 0.
 
     Rank 0 hosts the store if it is the only worker, or if TORCH_DISABLE_SHARE_RDZV_TCP_STORE is 1.

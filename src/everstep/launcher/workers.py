@@ -4,9 +4,6 @@ A worker's end is reported twice. The lighthouse (the job's coordinating server)
 the worker begins to die. The main loop of the agent (this node's `everstep run`) gets the exit
 status later, once the kernel has freed the worker's memory.
 
-To *fence* a worker is to kill it because the other groups have gone on without it. To *vouch* for
-a worker is to tell the lighthouse the state of its process.
-
 worker_variables.py says which environment variables the workers get.
 """
 
@@ -38,7 +35,7 @@ from everstep.launcher.settings import RunAs
 from everstep.launcher.starter import Launch, WorkerNotStarted
 from everstep.launcher.step_watch import StepWatch, with_plugin
 from everstep.launcher.worker_logs import WorkerFiles, WorkerLogs
-from everstep.launcher.worker_variables import place_on_node, rank_environment
+from everstep.launcher.worker_variables import local_rank_on_node, rank_environment
 from everstep.link.node import NodeClient
 from everstep.monitor.events import ControlRequested, RankHung
 from everstep.monitor.processes import stat
@@ -47,6 +44,7 @@ from everstep.monitor.steps_file import read_progress
 if TYPE_CHECKING:
     from everstep.launcher.agent import Agent
 
+STDOUT = 1
 STDERR = 2
 # The grace period for a fenced worker to write its error file, which shows that it is cleaning up.
 FENCE_GRACE_S = 0.2
@@ -57,26 +55,23 @@ EXIT_CODE_FIELD = 49
 
 log = logging.getLogger("everstep.monitor")
 # This generates the workers' ids for the rank monitor (monitor/reader.py), which detects hangs.
-_numbers = itertools.count()
+_monitor_ids = itertools.count()
 
 
 @dataclasses.dataclass(kw_only=True)
 class _Worker:
-    # The lighthouse knows the worker by this name.
-    name: str
+    name_at_lighthouse: str
     local_rank: int
     process: WatchedProcess
     files: WorkerFiles
     # The worker writes to this file how far it has trained (monitor/steps_file.py).
     steps_file: Path
-    # The worker's id in the rank monitor.
-    number: int
+    monitor_id: int
     died_at: float | None = None  # seconds since the epoch
     # None while the worker runs. While it dies, this is the exit status that /proc shows. Once it
     # is reaped, this is its final exit status.
     status: ExitStatus | None = None
-    # True once the agent has sent the worker a signal that asks it to end.
-    was_told: bool = False
+    was_asked_to_end: bool = False
 
 
 class GroupWorkers:
@@ -123,29 +118,30 @@ class GroupWorkers:
                 functools.partial(self._on_death, worker), functools.partial(self._on_exit, worker)
             )
 
-    def stop(self, how: Stop, number: int = signal.SIGTERM) -> None:
-        """Ask the running workers to end with the signal `number`, or kill them."""
+    def stop(self, how: Stop, signal_number: int = signal.SIGTERM) -> None:
+        """Ask the running workers to end with the signal `signal_number`, or kill them."""
         # Workers that are being stopped make no steps, which must not be reported as a stall.
-        self.steps.excuse()
+        self.steps.mark_stopping()
         for worker in self._running():
             if how is Stop.KILL:
                 worker.process.signal_group(signal.SIGKILL)
             elif not os.path.exists(worker.files.error_file):
-                worker.was_told = True
+                worker.was_asked_to_end = True
                 if self._agent.settings.run_as is RunAs.COMMAND:
                     # A program, such as a shell, may not pass the signal on to its children.
-                    worker.process.signal_group(number)
+                    worker.process.signal_group(signal_number)
                 else:
                     # Signal only the script. It would fail if its DataLoader's workers ended first.
-                    worker.process.signal(number)
+                    worker.process.signal(signal_number)
                 # A stopped process would not handle the signal.
                 worker.process.signal_group(signal.SIGCONT)
 
     def kill_as_failure(self, why: str) -> None:
         """Kill one worker without warning, so that the job reacts as it would to a real crash."""
-        for worker in self._running()[:1]:
-            worker.process.why_ended = why
-            worker.process.signal_group(signal.SIGKILL)
+        if running := self._running():
+            victim = running[0].process
+            victim.why_ended = why
+            victim.signal_group(signal.SIGKILL)
 
     def _running(self) -> list[_Worker]:
         # The list is a copy, since another thread may be adding workers.
@@ -153,23 +149,23 @@ class GroupWorkers:
         return [worker for worker in workers if not worker.process.is_reaped]
 
     def fence(self, name: str) -> None:
-        """End the named worker, if it belongs to this start. The job has gone on without it."""
+        """Kill the named worker, if it belongs to this start: the job has gone on without it."""
         worker = self._workers.get(name)
         if worker is not None:
             log.debug("worker fenced worker=%s: the others went on without it", name)
             # The worker has been notified too. It may still write its error file, which shows that
             # it is cleaning up after an exception.
-            _later(FENCE_GRACE_S, self._kill_fenced, worker)
+            _call_later(FENCE_GRACE_S, self._kill_fenced, worker)
 
     def _kill_fenced(self, worker: _Worker) -> None:
         """Kill a fenced worker, unless it runs an `es.restartable` function and restarts itself.
 
         A worker that is cleaning up after an exception is killed only after `shutdown_timeout_s`.
         """
-        if self._agent.monitor.restarts_itself(worker.number):
+        if self._agent.monitor.restarts_itself(worker.monitor_id):
             return
         if os.path.exists(worker.files.error_file):
-            _later(
+            _call_later(
                 self._agent.settings.shutdown_timeout_s, worker.process.signal_group, signal.SIGKILL
             )
         else:
@@ -177,7 +173,7 @@ class GroupWorkers:
             worker.process.signal_group(signal.SIGKILL)
 
     def vouch(self, name: str) -> str:
-        """Return the worker's state letter from /proc (R, S, D, ...), or "" if it is gone."""
+        """Answer the lighthouse with the worker's /proc state (R, S, D), or "" if it is gone."""
         worker = self._workers.get(name)
         return worker.process.state() if worker is not None else ""
 
@@ -188,9 +184,9 @@ class GroupWorkers:
 
     def _log_end(self, worker: _Worker) -> str:
         """Return the end of a worker's output, under a heading with its rank and host."""
-        ends = [(stream.goes_to, stream.end()) for stream in worker.files.streams]
+        ends = [(stream.destination, stream.tail()) for stream in worker.files.streams]
         # Output that does not pass through the agent may go to a file that the worker inherited.
-        paths = [os.path.realpath(f"/proc/{worker.process.pid}/fd/{fd}") for fd in (1, 2)]
+        paths = [os.path.realpath(f"/proc/{worker.process.pid}/fd/{fd}") for fd in (STDOUT, STDERR)]
         ends += [(path, log_end(path)) for path in dict.fromkeys(paths)]
         parts = [f"{where}:\n{end}" for where, end in ends if end]
         if not parts:
@@ -198,7 +194,7 @@ class GroupWorkers:
                 "it has written nothing, or to a pipe of the agent's: `everstep run --tee 3` "
                 "shows that here, too"
             )
-        heading = f"== {self._name(worker.local_rank)} on {socket.gethostname()}"
+        heading = f"== {self._display_name(worker.local_rank)} on {socket.gethostname()}"
         return "\n\n".join([heading, *parts])
 
     # ---- starting
@@ -210,16 +206,16 @@ class GroupWorkers:
         group = self._start.group
         files = self.logs.files(local_rank)
         # This random id and the pid form the worker's name at the lighthouse.
-        token = secrets.token_hex(8)
-        number = next(_numbers)
-        steps_file = self._agent.scratch / f"steps-{token}"
+        worker_id = secrets.token_hex(8)
+        monitor_id = next(_monitor_ids)
+        steps_file = self._agent.scratch / f"steps-{worker_id}"
         environment = rank_environment(
             settings, self._agent.lighthouse, self._start, self._round, local_rank
         )
-        environment |= monitor.environment(number)
+        environment |= monitor.environment(monitor_id)
         environment |= {
             "TORCHELASTIC_ERROR_FILE": files.error_file,
-            "EVERSTEP_WORKER": token,
+            "EVERSTEP_WORKER": worker_id,
             "EVERSTEP_STEPS_FILE": str(steps_file),
             "EVERSTEP_AGENT_FOLDER": str(self._agent.scratch),
         }
@@ -229,69 +225,68 @@ class GroupWorkers:
         # If the file cannot be made, restarts are counted as if the worker had made no step.
         with contextlib.suppress(OSError):
             steps_file.touch()
-        name = self._name(local_rank)
-        self.steps.add(name, number, steps_file)
-        # `settings.said` holds the parsed options of the command line.
-        if settings.run_as is RunAs.COMMAND and not settings.said.no_step_watch:
+        name = self._display_name(local_rank)
+        self.steps.add(name, monitor_id, steps_file)
+        if settings.run_as is RunAs.COMMAND and not settings.options.no_step_watch:
             # With this plugin, any Python that the command starts counts its optimizer steps.
             environment = with_plugin(environment, self._agent.scratch)
         # This is the worker's LOCAL_RANK. It differs from `local_rank`, the index within the group,
         # if `--replica-groups auto` has made each worker a group of its own.
-        place = place_on_node(settings, group, local_rank)
+        index_on_node = local_rank_on_node(settings, group, local_rank)
         launch = Launch(
             run_as=settings.run_as,
-            target=settings.said.script,
+            target=settings.options.script,
             args=tuple(
-                string.Template(arg).safe_substitute(local_rank=place)
-                for arg in settings.said.script_args
+                string.Template(arg).safe_substitute(local_rank=index_on_node)
+                for arg in settings.options.script_args
             ),
             environment=environment,
             cwd=os.getcwd(),
             stdout=files.stdout,
             stderr=files.stderr,
-            cpus=self._cpus(place),
+            cpus=self._cpus(index_on_node),
         )
         try:
             process = self._agent.starter.start(launch)
         except WorkerNotStarted as error:
             self.steps.remove(name)
-            monitor.remove_rank(number)
+            monitor.remove_rank(monitor_id)
             rank = self._ranks.base_rank + local_rank
             failure = Failure(
                 group=group, rank=rank, local_rank=local_rank, at=time.time(), detail=str(error)
             )
-            self._tell_gone(local_rank, failure.status, failure, failure)
+            self._report_gone(local_rank, failure.status, failure, root_cause=failure)
             return None
         stderr = STDERR if files.stderr is None else files.stderr
         on_finding = functools.partial(self._on_finding, name)
-        monitor.add_rank(number, process, on_finding, stderr, name)
-        name_at_lighthouse = worker_name(token, process.pid)
+        monitor.add_rank(monitor_id, process, on_finding, stderr, name)
+        name_at_lighthouse = worker_name(worker_id, process.pid)
         worker = _Worker(
-            name=name_at_lighthouse,
+            name_at_lighthouse=name_at_lighthouse,
             local_rank=local_rank,
             process=process,
             files=files,
             steps_file=steps_file,
-            number=number,
+            monitor_id=monitor_id,
         )
         self._workers[name_at_lighthouse] = worker
         self._client.worker_started(name_at_lighthouse)
         return worker
 
-    def _cpus(self, place: int) -> frozenset[int]:
-        """Return the CPUs near the GPU of the worker whose LOCAL_RANK is `place`.
+    def _cpus(self, index_on_node: int) -> frozenset[int]:
+        """Return the CPUs near the GPU of the worker whose LOCAL_RANK is `index_on_node`.
 
         An empty set means that the worker is not bound to CPUs.
         """
         settings = self._agent.settings
-        cpus_by_gpu = self._agent.cpus
-        gpu = place
+        cpus_by_gpu = self._agent.cpus_by_gpu
+        gpu = index_on_node
         if settings.devices:
             # The devices of the node's earlier groups come first.
             gpu += settings.replica_groups.index(self._start.group) * len(settings.devices[0])
         return cpus_by_gpu[gpu] if gpu < len(cpus_by_gpu) else frozenset()
 
-    def _name(self, local_rank: int) -> str:
+    def _display_name(self, local_rank: int) -> str:
         """Return what people call a worker, such as "rank 1 of group 0"."""
         group = f" of group {self._start.group}" if self._start.group else ""
         return f"rank {self._ranks.base_rank + local_rank}{group}"
@@ -335,38 +330,42 @@ class GroupWorkers:
         worker.status = dying_status(worker.process.pid)
         worker.died_at = time.time() - (time.monotonic() - at)
         is_clean = worker.status.is_clean
-        self._client.worker_ended(worker.name, self._failure_of(worker).cause, is_clean=is_clean)
+        self._client.worker_ended(
+            worker.name_at_lighthouse, self._failure_of(worker).cause, is_clean=is_clean
+        )
 
     def _on_exit(self, worker: _Worker, status: ExitStatus) -> None:
         """Tell the agent that the worker has been reaped, and how far it had trained."""
-        self.steps.remove(self._name(worker.local_rank))
-        self._agent.monitor.remove_rank(worker.number)
+        self.steps.remove(self._display_name(worker.local_rank))
+        self._agent.monitor.remove_rank(worker.monitor_id)
         worker.status = status
         failure = None
-        root = None
+        root_cause = None
         if not status.is_clean:
             failure = self._failure_of(worker)
             # The root cause may be another worker, which failed earlier and is still cleaning up.
             failed = [other for other in self._workers.values() if _has_failed(other)]
-            root = first_failure([self._failure_of(other) for other in failed])
-        self._tell_gone(worker.local_rank, status, failure, root, **_progress_in(worker.steps_file))
+            root_cause = first_failure([self._failure_of(other) for other in failed])
+        self._report_gone(
+            worker.local_rank, status, failure, root_cause, **_progress_in(worker.steps_file)
+        )
 
-    def _tell_gone(
+    def _report_gone(
         self,
         local_rank: int,
         status: ExitStatus,
         failure: Failure | None,
-        root: Failure | None,
+        root_cause: Failure | None,
         **progress: Any,
     ) -> None:
         """Report a worker's end to the agent.
 
-        `failure` is this worker's own failure, and `root` is the first failure in its group.
+        `failure` is this worker's own failure, and `root_cause` is the first failure in its group.
         """
         detail = ""
-        if root is not None:
-            rank = f"rank {root.rank}: " if self._ranks.world_size > 1 else ""
-            detail = f"{rank}{root.cause}, {socket.gethostname()}"
+        if root_cause is not None:
+            rank = f"rank {root_cause.rank}: " if self._ranks.world_size > 1 else ""
+            detail = f"{rank}{root_cause.cause}, {socket.gethostname()}"
         gone = WorkerGone(
             group=self._start.group,
             start_number=self._start.start_number,
@@ -374,8 +373,10 @@ class GroupWorkers:
             code=status.code,
             signal=status.signal,
             detail=detail,
-            would_fail_again=root is not None and root.would_fail_again,
-            raised=root.cause if root is not None and root.is_of_the_script else "",
+            would_fail_again=root_cause is not None and root_cause.would_fail_again,
+            raised=root_cause.cause
+            if root_cause is not None and root_cause.is_of_the_script
+            else "",
             **progress,
         )
         self._agent.on_gone(gone, failure)
@@ -391,11 +392,11 @@ class GroupWorkers:
             raised=read_error(worker.files.error_file),
             files=worker.files,
             detail=worker.process.why_ended,
-            was_told=worker.was_told,
+            was_asked_to_end=worker.was_asked_to_end,
         )
 
 
-def _later(after_s: float, call: Callable[..., None], argument: object) -> None:
+def _call_later(after_s: float, call: Callable[..., None], argument: object) -> None:
     timer = threading.Timer(after_s, call, (argument,))
     timer.daemon = True
     timer.start()
@@ -415,8 +416,8 @@ def dying_status(pid: int) -> ExitStatus:
         return ExitStatus()
     # As in wait(2), the lowest 7 bits are the signal, and the second byte is the exit code.
     status = int(fields[EXIT_CODE_FIELD])
-    number = status & 0x7F
-    return ExitStatus(signal=number) if number else ExitStatus(code=status >> 8)
+    signal_number = status & 0x7F
+    return ExitStatus(signal=signal_number) if signal_number else ExitStatus(code=status >> 8)
 
 
 def _progress_in(path: Path) -> dict[str, Any]:

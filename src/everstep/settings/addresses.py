@@ -4,9 +4,6 @@ A request must never go to a host that the user did not mean. The system's resol
 0.0.116.81 and `010.0.0.1` as 8.0.0.1, and it looks `None` up in the search domain. So this module
 reads a bare number as a port on this machine, and accepts as a host only a proper name or a
 complete IP address.
-
-Two names from spelling.py recur here. `bare` strips the blanks and quotes around a text, and
-`Misspelled` is a ValueError whose message tells the user what to write instead.
 """
 
 import contextlib
@@ -17,10 +14,13 @@ import unicodedata
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
-from everstep.settings.spelling import SHOWN_CHARS_MAX, Kind, Misspelled, bare, count
+from everstep.settings.spelling import SHOWN_CHARS_MAX, Kind, ValueErrorWithHint, count, unquoted
 
 THIS_MACHINE = "127.0.0.1"
 PORT_MAX = 65535
+PORT_DIGITS_MAX = 10
+# Docker names a container by this many hexadecimal digits, and these may all be decimal.
+CONTAINER_NAME_CHARS = 12
 # Programs and templates write these words in place of a missing value.
 WORDS_FOR_NOTHING = ("none", "null", "nil", "undefined", "false", "off")
 # The resolver reads text of this form as an IPv4 address, whose parts may be octal or hexadecimal.
@@ -43,37 +43,39 @@ class Page(NamedTuple):
 
 def host(text: str) -> str:
     """Parse a host's name or IP address. Raises ValueError if the text is neither."""
-    name = _plain(text)
+    name = _normalized(text)
     if name.startswith("[") and name.endswith("]"):
         name = name[1:-1].strip()
     if ":" in name:
         return _ipv6(name)
     if name.lower() in WORDS_FOR_NOTHING:
-        raise Misspelled("leave it out if there is none")
+        raise ValueErrorWithHint("leave it out if there is none")
     if name.lower() in ("http", "https"):
-        raise Misspelled("a URL begins with http:// or https://")
+        raise ValueErrorWithHint("a URL begins with http:// or https://")
     if name.lower().removesuffix(".") == "localhost":
         return "localhost"
     if NUMBERS_WITH_DOTS.fullmatch(name):
         return _ipv4(name)
     if not re.fullmatch(r"\w[\w-]{0,62}(\.\w[\w-]{0,62})*\.?", name):
-        raise Misspelled("a host's name has letters, digits, dashes and dots")
+        raise ValueErrorWithHint("a host's name has letters, digits, dashes and dots")
     return name
 
 
 def address(text: str) -> Address:
     """Parse HOST:PORT, a host alone, or a port of this machine. Other text raises ValueError."""
-    said = _plain(text)
-    if said.isdecimal():
-        return Address(THIS_MACHINE, _port(said))
-    if "://" in said:
-        raise Misspelled(f"leave {said.partition('://')[0]}:// out")
-    is_ipv6_alone = said.endswith("]") or (said.count(":") > 1 and not said.startswith("["))
-    if ":" not in said or is_ipv6_alone:
-        return Address(host(said), None)
-    name, _, digits = said.rpartition(":")
+    cleaned = _normalized(text)
+    if cleaned.isdecimal():
+        return Address(THIS_MACHINE, _port(cleaned))
+    if "://" in cleaned:
+        raise ValueErrorWithHint(f"leave {cleaned.partition('://')[0]}:// out")
+    is_ipv6_without_brackets = cleaned.count(":") > 1 and not cleaned.startswith("[")
+    if ":" not in cleaned or cleaned.endswith("]") or is_ipv6_without_brackets:
+        return Address(host(cleaned), None)
+    name, _, digits = cleaned.rpartition(":")
     if not name:
-        raise Misspelled(f"the host is missing; on this machine it is {THIS_MACHINE}:{digits}")
+        raise ValueErrorWithHint(
+            f"the host is missing; on this machine it is {THIS_MACHINE}:{digits}"
+        )
     return Address(host(name), _port(digits) if digits else None)
 
 
@@ -82,11 +84,11 @@ def lighthouse_urls(text: str, default_port: int) -> list[str]:
 
     Return them as URLs, without duplicates and without trailing slashes.
     """
-    entries = [bare(entry) for entry in bare(text).removesuffix(",").split(",")]
+    entries = [unquoted(entry) for entry in unquoted(text).removesuffix(",").split(",")]
     ports = [entry for entry in entries if entry.isdecimal()]
     if ports and len(ports) < len(entries):
         # In `node1:29520,29521`, the user is unlikely to mean port 29521 of this machine.
-        raise Misspelled(f"write the host before {ports[0]}, too")
+        raise ValueErrorWithHint(f"write the host before {ports[0]}, too")
     return list(dict.fromkeys(_lighthouse_url(entry, default_port) for entry in entries))
 
 
@@ -111,40 +113,44 @@ def without_secrets(text: str) -> str:
 
 def _lighthouse_url(text: str, default_port: int) -> str:
     # The URL of a job's web page may end in `#key=...`, which only the browser needs.
-    said = text.partition("#key=")[0]
-    has_scheme = "://" in said
-    parts = urlsplit(said if has_scheme else f"http://{said}")
-    has_more = "@" in parts.netloc or parts.query or parts.fragment or re.search(r"\s", said)
-    if parts.scheme not in ("http", "https") or has_more:
+    url = text.partition("#key=")[0]
+    has_scheme = "://" in url
+    parts = urlsplit(url if has_scheme else f"http://{url}")
+    has_extra_parts = "@" in parts.netloc or parts.query or parts.fragment or re.search(r"\s", url)
+    if parts.scheme not in ("http", "https") or has_extra_parts:
         raise ValueError(text)
     if has_scheme and parts.netloc.isdecimal():
-        raise Misspelled(f"on this machine it is {parts.scheme}://{THIS_MACHINE}:{parts.netloc}")
+        raise ValueErrorWithHint(
+            f"on this machine it is {parts.scheme}://{THIS_MACHINE}:{parts.netloc}"
+        )
     # In `::1:8080`, the last number could be a port or the end of the IPv6 address. With four or
     # more digits it looks like a port, so the user must say which it is.
     before, _, last = parts.netloc.rpartition(":")
-    if ":" in before and not before.startswith("[") and last.isdecimal() and len(last) >= 4:
-        raise Misspelled("an IPv6 address needs brackets, as in [::1]:29520")
+    is_ipv6_without_brackets = ":" in before and not before.startswith("[")
+    looks_like_port = last.isdecimal() and len(last) >= 4
+    if is_ipv6_without_brackets and looks_like_port:
+        raise ValueErrorWithHint("an IPv6 address needs brackets, as in [::1]:29520")
     name, port = address(parts.netloc)
     if port == 0:
-        raise Misspelled("give the port that the lighthouse has printed, not 0")
+        raise ValueErrorWithHint("give the port that the lighthouse has printed, not 0")
     if port is None and not has_scheme:
         port = default_port
     # An IPv6 address is not lower-cased, since an interface name after its % is case-sensitive.
-    place = f"[{name}]" if ":" in name else name.lower()
+    netloc = f"[{name}]" if ":" in name else name.lower()
     if port is not None:
-        place += f":{port}"
-    return f"{parts.scheme}://{place}{parts.path.rstrip('/')}"
+        netloc += f":{port}"
+    return f"{parts.scheme}://{netloc}{parts.path.rstrip('/')}"
 
 
-def _plain(text: str) -> str:
+def _normalized(text: str) -> str:
     """Normalize Unicode as the resolver does, so that a full-width digit counts as a digit."""
     # U+3002 is the ideographic full stop. It counts as a dot in a host's name, but NFKC keeps it.
-    return bare(unicodedata.normalize("NFKC", text).replace("\u3002", "."))
+    return unquoted(unicodedata.normalize("NFKC", text).replace("\u3002", "."))
 
 
 def _port(digits: str) -> int:
-    if not digits.isdecimal() or len(digits) > 10 or int(digits) > PORT_MAX:
-        raise Misspelled(f"a port is a number up to {PORT_MAX}")
+    if not digits.isdecimal() or len(digits) > PORT_DIGITS_MAX or int(digits) > PORT_MAX:
+        raise ValueErrorWithHint(f"a port is a number up to {PORT_MAX}")
     return int(digits)
 
 
@@ -159,7 +165,7 @@ def _ipv6(name: str) -> str:
     try:
         ipaddress.IPv6Address(name)
     except ValueError:
-        raise Misspelled("a host has no colon, unless it is an IPv6 address") from None
+        raise ValueErrorWithHint("a host has no colon, unless it is an IPv6 address") from None
     return name
 
 
@@ -169,17 +175,17 @@ def _ipv4(name: str) -> str:
         resolved = socket.inet_ntoa(socket.inet_aton(name))
     except OSError:
         resolved = ""
-    if not resolved and len(name) >= 12 and name.isdecimal():
-        # Docker names a container by 12 hexadecimal digits, and these may all be decimal.
+    if not resolved and len(name) >= CONTAINER_NAME_CHARS and name.isdecimal():
         return name
     with contextlib.suppress(ValueError):
         in_decimal = ".".join(str(int(part)) for part in name.split("."))
         # `0` and `127.1` are usual short forms, and both stay on this machine.
-        if resolved and (in_decimal in (resolved, "0") or name.startswith("127.")):
+        is_local_short_form = in_decimal == "0" or name.startswith("127.")
+        if resolved and (in_decimal == resolved or is_local_short_form):
             return resolved
     if name.isdecimal():
-        raise Misspelled("a number alone is a port, and no host")
-    raise Misspelled("an IPv4 address has four numbers up to 255, without leading zeros")
+        raise ValueErrorWithHint("a number alone is a port, and no host")
+    raise ValueErrorWithHint("an IPv4 address has four numbers up to 255, without leading zeros")
 
 
 PORT = Kind(f"a port, up to {PORT_MAX}", _port_number)

@@ -110,12 +110,13 @@ class ManagerSettings:
                 f"{self.replica_groups}: no step would ever commit; lower min_replicas or raise "
                 "NUM_REPLICA_GROUPS"
             )
-        leader = self.group.store if self.group.hosts_store else None
-        if leader is not None and self.token is None and not is_loopback(leader[0]):
-            raise ConfigError(
-                f"EVERSTEP_GROUP_LEADER opens the group to the network at {leader[0]}, and there "
-                "is no job token: set EVERSTEP_TOKEN_FILE, or use 127.0.0.1"
-            )
+        if self.group.hosts_store and self.group.store is not None:
+            host, _ = self.group.store
+            if self.token is None and not is_loopback(host):
+                raise ConfigError(
+                    f"EVERSTEP_GROUP_LEADER opens the group to the network at {host}, and there "
+                    "is no job token: set EVERSTEP_TOKEN_FILE, or use 127.0.0.1"
+                )
 
     @property
     def rank_name(self) -> str:
@@ -178,7 +179,7 @@ class LighthouseSettings:
         if self.crash_loop_limit != CRASH_LOOP_LIMIT:
             say_outdated("crash_loop_limit", NO_CRASH_LOOPS)
         self._normalize()
-        check_count("port", self.port, 0, 65535)
+        check_count("port", self.port, 0, addresses.PORT_MAX)
         check_count("min_replicas", self.min_replicas, 1, REPLICA_GROUPS_MAX)
         check_count("jobs_max", self.jobs_max, 1, 1_000_000)
         check_count("events_kept_max", self.events_kept_max, 1, 1_000_000)
@@ -202,9 +203,9 @@ class LighthouseSettings:
 
     def _normalize(self) -> None:
         """Convert `LOCALHOST` to `localhost`, `[::1]` to `::1`, `~` to the home folder."""
-        if not spelling.bare(self.bind):
+        if not spelling.unquoted(self.bind):
             raise ConfigError("bind is empty: give an address, 127.0.0.1 or 0.0.0.0, say")
-        object.__setattr__(self, "bind", addresses.HOST.of(self.bind, "bind"))
+        object.__setattr__(self, "bind", addresses.HOST.parse(self.bind, "bind"))
         for name in ("state_dir", "tls_cert", "tls_key"):
             if getattr(self, name) is not None:
                 object.__setattr__(self, name, path_of(getattr(self, name)))
@@ -282,9 +283,8 @@ def manager_settings(
     address = lighthouse
     if address is None:
         address = spelling.variable(env, "EVERSTEP_LIGHTHOUSE") or None
-    named = "lighthouse" if lighthouse is not None else "EVERSTEP_LIGHTHOUSE"
-    # This is the path of the file with the certificate authorities to trust.
-    authorities = tls_ca if tls_ca is not None else spelling.variable(env, "EVERSTEP_TLS_CA")
+    address_source = "lighthouse" if lighthouse is not None else "EVERSTEP_LIGHTHOUSE"
+    ca_path = tls_ca if tls_ca is not None else spelling.variable(env, "EVERSTEP_TLS_CA")
     if address is None and spelling.variable(env, "TORCHFT_LIGHTHOUSE"):
         raise ConfigError(
             f"TORCHFT_LIGHTHOUSE={env['TORCHFT_LIGHTHOUSE']} is the address of torchft's "
@@ -305,11 +305,11 @@ def manager_settings(
     if proactive_recovery is None:
         proactive_recovery = _flag_in(env, "EVERSTEP_PROACTIVE_RECOVERY", "1")
     return ManagerSettings(
-        lighthouse=lighthouse_url(address, named) if address is not None else None,
+        lighthouse=lighthouse_url(address, address_source) if address is not None else None,
         job_id=job_id,
         token=job_token(token, token_file, env),
         token_file=token_path(token_file, env) if token is None else None,
-        tls_ca=path_of(authorities) if authorities else None,
+        tls_ca=path_of(ca_path) if ca_path else None,
         replica_group_id=group or "0",
         replica_groups=replica_groups,
         nccl_environment=nccl_environment,
@@ -355,9 +355,12 @@ def own_group(
     store = None
     has_agent_store = env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     if has_agent_store and env.get("MASTER_ADDR") and env.get("MASTER_PORT"):
-        store = addresses.HOST.of(env["MASTER_ADDR"], "MASTER_ADDR"), count_in(env, "MASTER_PORT")
+        store = (
+            addresses.HOST.parse(env["MASTER_ADDR"], "MASTER_ADDR"),
+            count_in(env, "MASTER_PORT"),
+        )
     if leader := spelling.variable(env, "EVERSTEP_GROUP_LEADER"):
-        host, port = addresses.ADDRESS.of(leader, "EVERSTEP_GROUP_LEADER")
+        host, port = addresses.ADDRESS.parse(leader, "EVERSTEP_GROUP_LEADER")
         if not port:
             raise ConfigError(f"EVERSTEP_GROUP_LEADER={leader} has no port: give HOST:PORT")
         store = host, port
@@ -430,14 +433,17 @@ def _token_in(content: bytes) -> bytes:
     A binary token is not decoded, and is only stripped of surrounding whitespace.
     """
     try:
-        text = spelling.bare(spelling.decoded(content)).replace("\r\n", "\n")
+        text = spelling.unquoted(spelling.decoded(content)).replace("\r\n", "\n")
     except UnicodeDecodeError:
         return content.strip()
     is_text = "".join(text.split()).isprintable()
     # Earlier releases counted the quotes as part of the token. A token that would be too short
     # without them keeps them, so that it stays valid.
-    needs_its_quotes = 0 < len(text.encode()) < TOKEN_BYTES_MIN and content[:1] in (b'"', b"'")
-    return text.encode() if is_text and not needs_its_quotes else content.strip()
+    is_too_short = 0 < len(text.encode()) < TOKEN_BYTES_MIN
+    needs_its_quotes = is_too_short and content.startswith((b'"', b"'"))
+    if is_text and not needs_its_quotes:
+        return text.encode()
+    return content.strip()
 
 
 def path_of(path: str | os.PathLike[str]) -> Path:
@@ -454,7 +460,7 @@ def lighthouse_url(address: str, name: str = "lighthouse") -> str:
     try:
         return ",".join(addresses.lighthouse_urls(str(address), LIGHTHOUSE_PORT))
     except ValueError as error:
-        is_explained = isinstance(error, spelling.Misspelled)
+        is_explained = isinstance(error, spelling.ValueErrorWithHint)
         advice = error if is_explained else "give host:port or http://host:port"
         shown = addresses.without_secrets(str(address))
         raise ConfigError(f"{name}={shown!r} is no address of a lighthouse; {advice}") from None
@@ -463,7 +469,8 @@ def lighthouse_url(address: str, name: str = "lighthouse") -> str:
 def is_ipv6(host: str) -> bool:
     """Return whether the host is an IPv6 address, or a name that has only such addresses."""
     with contextlib.suppress(OSError):
-        return {found[0] for found in socket.getaddrinfo(host, None)} == {socket.AF_INET6}
+        families = {family for family, *_ in socket.getaddrinfo(host, None)}
+        return families == {socket.AF_INET6}
     return ":" in host
 
 
@@ -519,7 +526,7 @@ def check_name(name: str, value: str, chars_max: int) -> None:
 
 def count_in(env: Mapping[str, str], variable: str) -> int:
     """Return the variable as a count, or 0 if it is not set. Raises ConfigError for other text."""
-    return spelling.COUNT.of(spelling.variable(env, variable) or "0", variable)
+    return spelling.COUNT.parse(spelling.variable(env, variable) or "0", variable)
 
 
 def named_job(job_id: str | None) -> str | None:
@@ -529,8 +536,8 @@ def named_job(job_id: str | None) -> str | None:
 
 def name_in(env: Mapping[str, str], variable: str) -> str:
     """Return the variable's value, parsed as a name, or "" if the variable is not set."""
-    return spelling.NAME.of(spelling.variable(env, variable), variable)
+    return spelling.NAME.parse(spelling.variable(env, variable), variable)
 
 
 def _flag_in(env: Mapping[str, str], variable: str, default: str) -> bool:
-    return spelling.FLAG.of(spelling.variable(env, variable) or default, variable)
+    return spelling.FLAG.parse(spelling.variable(env, variable) or default, variable)

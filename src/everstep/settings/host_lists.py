@@ -18,8 +18,9 @@ SLURM_VARIABLES = ("SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST")
 def scheduled_hosts(environ: Mapping[str, str], endpoint_host: str, nodes: int) -> list[str]:
     """Return the first few hosts of the Slurm or Kubernetes job, which has `nodes` nodes."""
     names: Iterator[str] = iter(())
-    if listed := next(filter(None, (spelling.variable(environ, v) for v in SLURM_VARIABLES)), ""):
-        names = _slurm_hosts(listed)
+    node_lists = (spelling.variable(environ, variable) for variable in SLURM_VARIABLES)
+    if node_list := next(filter(None, node_lists), ""):
+        names = _slurm_hosts(node_list)
     elif spelling.variable(environ, "KUBERNETES_SERVICE_HOST"):
         names = _sibling_pods(endpoint_host, nodes)
     try:
@@ -41,8 +42,8 @@ def _expanded(pattern: str) -> Iterator[str]:
         yield pattern
         return
     before, ranges, after = found.groups()
-    for each in ranges.split(","):
-        first, _, last = each.partition("-")
+    for numbers in ranges.split(","):
+        first, _, last = numbers.partition("-")
         for number in range(int(first), int(last or first) + 1):
             for rest in _expanded(after):
                 # Keep leading zeros: each number has at least as many digits as the range's first.
@@ -57,4 +58,5 @@ def _sibling_pods(endpoint_host: str, nodes: int) -> Iterator[str]:
         stem = pod.removesuffix("master-0") + "worker-"
         yield from (f"{stem}{number}{dot}{domain}" for number in range(nodes - 1))
     elif pod.endswith("-0"):
-        yield from (f"{pod[:-1]}{number}{dot}{domain}" for number in range(1, nodes))
+        stem = pod.removesuffix("0")
+        yield from (f"{stem}{number}{dot}{domain}" for number in range(1, nodes))

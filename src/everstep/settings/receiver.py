@@ -33,32 +33,38 @@ class Receiver:
 
 def receiver(text: str, where: str = "--notify") -> Receiver | None:
     """Parse the text. Return None if it is empty or "off", and raise ConfigError if invalid."""
-    # `spelling.trimmed` strips the blanks around a text, and `spelling.bare` strips quotes too.
-    bare = spelling.bare(text)
-    if bare.lower() in ("", spelling.OFF, "none", "null"):
+    target = spelling.unquoted(text)
+    if target.lower() in ("", spelling.OFF, "none", "null"):
         return None
-    scheme = _SCHEME.match(bare)
+    scheme = _SCHEME.match(target)
     if scheme is not None:
-        _check_url(bare, scheme[1].lower(), where)
-        return Receiver(url=bare)
-    if _URL_WITHOUT_SCHEME.fullmatch(bare):
+        _check_url(target, scheme[1].lower(), where)
+        return Receiver(url=target)
+    if _URL_WITHOUT_SCHEME.fullmatch(target):
         raise ConfigError(
             f"{where} looks like a URL without its scheme: begin it with https://, or with ./ if "
             "it is the path of a program"
         )
-    if _MAIL_ADDRESS.fullmatch(bare):
+    if _MAIL_ADDRESS.fullmatch(target):
         raise ConfigError(
             f"{where} is a mail address: give a command that sends the mail, such as "
             "'mail -s everstep ADDRESS'"
         )
-    # Quotes around a whole command are left over from an env file, and are removed. They stay if
-    # they quote the path of a program. A text counts as quoted once if its first character, the
-    # quote, occurs exactly twice. For a text without quotes, both choices below are the same.
-    is_quoted_once = spelling.trimmed(text).count(spelling.trimmed(text)[0]) == 2
-    is_one_program = "/" in bare.partition(" ")[0]
-    return Receiver(
-        command=bare if is_quoted_once and not is_one_program else spelling.trimmed(text)
-    )
+    return Receiver(command=_command(text))
+
+
+def _command(text: str) -> str:
+    """Return the shell command without quotes around all of it, which an env file has left over.
+
+    Quotes around the path of a program stay.
+    """
+    trimmed = spelling.trimmed(text)
+    unquoted = spelling.unquoted(text)
+    # If the text has no quotes, `trimmed` and `unquoted` are the same.
+    quote = trimmed[0]
+    has_one_pair_of_quotes = trimmed.count(quote) == 2
+    begins_with_path = "/" in unquoted.partition(" ")[0]
+    return unquoted if has_one_pair_of_quotes and not begins_with_path else trimmed
 
 
 def _check_url(url: str, scheme: str, where: str) -> None:
@@ -77,8 +83,9 @@ def _check_url(url: str, scheme: str, where: str) -> None:
 
 
 def _share(text: str) -> float:
-    said = spelling.bare(text)
-    share = spelling.number(said[:-1]) / 100 if said.endswith("%") else spelling.number(said)
+    digits = spelling.unquoted(text)
+    is_percent = digits.endswith("%")
+    share = spelling.number(digits.removesuffix("%")) / (100 if is_percent else 1)
     if share > 1:
         raise ValueError(text)
     return share

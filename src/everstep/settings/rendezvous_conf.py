@@ -18,7 +18,7 @@ from everstep.settings.slurm import slurm_task
 
 # These keys of torch's own backends are accepted. `everstep run` reads `is_host`. The others
 # configure things that Everstep does not have.
-OF_TORCH = (
+TORCH_KEYS = (
     "is_host",
     "store_type",
     "read_timeout",
@@ -30,7 +30,7 @@ OF_TORCH = (
 TORCHRUN_TIMEOUT_S = 900
 # The first of these variables that is set gives the node's number.
 NUMBER_VARIABLES = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK", "SLURM_NODEID")
-KINDS: dict[str, spelling.Kind[Any]] = {
+KIND_BY_KEY: dict[str, spelling.Kind[Any]] = {
     "join_timeout": spelling.SECONDS,
     "last_call_timeout": spelling.SECONDS,
     "close_timeout": spelling.SECONDS,
@@ -65,7 +65,7 @@ class RendezvousConf:
     tls_ca: str = ""
 
     def spec(
-        self, *, node_id: str, nonce: str, nodes: tuple[int, int], number: "NodeNumber"
+        self, *, node_id: str, nonce: str, nodes: tuple[int, int], placement: "NodePlacement"
     ) -> NodeSpec:
         """Return the description that this node sends to the lighthouse.
 
@@ -74,7 +74,7 @@ class RendezvousConf:
         Raises ConfigError if `ranks` is unknown, or cannot work with the way the node was started.
         """
         min_nodes, max_nodes = nodes
-        ranks = _policy(self.ranks, number, max_nodes)
+        ranks = _rank_policy(self.ranks, placement, max_nodes)
         return NodeSpec(
             node_id=self.node_id or node_id,
             nonce=nonce,
@@ -83,40 +83,42 @@ class RendezvousConf:
             join_timeout_s=self.join_timeout,
             last_call_s=self.last_call_timeout,
             ranks=ranks,
-            infrastructure_rank=number.number if ranks is RankPolicy.INFRASTRUCTURE else None,
+            infrastructure_rank=placement.number if ranks is RankPolicy.INFRASTRUCTURE else None,
             domain=self.topology,
             domain_size=self.topology_size,
         )
 
 
-def rendezvous_conf(said: Mapping[str, Any]) -> RendezvousConf:
+def rendezvous_conf(given: Mapping[str, Any]) -> RendezvousConf:
     """Read the keys and values of `--rdzv-conf`.
 
     Raises ConfigError for a wrong value, and for a key that neither Everstep nor torch has.
     """
-    written = {spelling.key(key): str(value) for key, value in said.items()}
+    written = {spelling.key(key): str(value) for key, value in given.items()}
     timeout = written.pop("timeout", str(TORCHRUN_TIMEOUT_S))
     if timeout != str(TORCHRUN_TIMEOUT_S):
         written.setdefault("join_timeout", timeout)
-    values = {key: _value(key, text) for key, text in written.items() if key not in OF_TORCH}
+    values = {
+        key: _parse_value(key, text) for key, text in written.items() if key not in TORCH_KEYS
+    }
     return RendezvousConf(**values)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class NodeNumber:
-    """This node's number within the job, as given by the scheduler or on the command line."""
+class NodePlacement:
+    """This node's place in the job, as given by the scheduler or on the command line."""
 
+    # The node's index among the job's nodes, from 0.
     number: int | None = None
     # The number of nodes that the scheduler has started, spares included, or 0 if unknown.
-    tasks: int = 0
+    nodes_started: int = 0
     # Whether `number` is used as the node's rank when `--rdzv-conf ranks` is not given.
-    is_default: bool = False
-    # The id of the Slurm job that this node belongs to, if there is one.
-    job: str = ""
+    is_default_rank: bool = False
+    slurm_job_id: str = ""
 
 
-def scheduled(environ: Mapping[str, str]) -> NodeNumber:
-    """Return the number that Slurm or another scheduler has given this node, if any."""
+def scheduled(environ: Mapping[str, str]) -> NodePlacement:
+    """Return the place that Slurm or another scheduler has given this node, if any."""
     slurm = slurm_task(environ)
     for variable in NUMBER_VARIABLES:
         if not spelling.variable(environ, variable):
@@ -126,37 +128,44 @@ def scheduled(environ: Mapping[str, str]) -> NodeNumber:
             # Every Slurm job with a single task has the number 0, so it cannot tell nodes apart.
             continue
         if variable == "SLURM_PROCID":
-            return NodeNumber(number=number, tasks=slurm.tasks, is_default=True, job=slurm.job)
-        return NodeNumber(number=number)
-    return NodeNumber(tasks=slurm.tasks, job=slurm.job)
+            return NodePlacement(
+                number=number,
+                nodes_started=slurm.tasks,
+                is_default_rank=True,
+                slurm_job_id=slurm.job,
+            )
+        return NodePlacement(number=number)
+    return NodePlacement(nodes_started=slurm.tasks, slurm_job_id=slurm.job)
 
 
-def _policy(name: str, node: NodeNumber, nodes_max: int) -> RankPolicy:
+def _rank_policy(name: str, node: NodePlacement, nodes_max: int) -> RankPolicy:
     """Return how nodes get their ranks. `name` is the value of `--rdzv-conf ranks`, or "".
 
     With INFRASTRUCTURE the scheduler's numbers order the nodes. With PREVIOUS the surviving nodes
-    keep their ranks, and new ones fill the gaps. A *spare* is a node beyond `nodes_max`.
+    keep their ranks, and new ones fill the gaps.
     """
     if not name:
-        is_numbered = node.is_default and node.number is not None and node.number < nodes_max
-        has_spares = node.tasks > nodes_max
-        return RankPolicy.INFRASTRUCTURE if is_numbered and not has_spares else RankPolicy.PREVIOUS
+        has_valid_rank = node.number is not None and node.number < nodes_max
+        has_spares = node.nodes_started > nodes_max
+        if node.is_default_rank and has_valid_rank and not has_spares:
+            return RankPolicy.INFRASTRUCTURE
+        return RankPolicy.PREVIOUS
     if name not in [*RankPolicy]:
         known = ", ".join(policy.value for policy in RankPolicy)
         raise ConfigError(f"--rdzv-conf ranks={name!r} is unknown; use one of {known}")
     if name == RankPolicy.INFRASTRUCTURE and node.number is None:
-        if node.tasks == nodes_max == 1:
+        if node.nodes_started == nodes_max == 1:
             # The only node has rank 0 under every policy.
             return RankPolicy.PREVIOUS
         raise ConfigError(
             "--rdzv-conf ranks=infrastructure needs the node's number in SLURM_PROCID or "
             "GROUP_RANK: start all nodes with one `srun`, or give `everstep run` a --node-rank"
         )
-    if name == RankPolicy.INFRASTRUCTURE and node.tasks > nodes_max:
+    if name == RankPolicy.INFRASTRUCTURE and node.nodes_started > nodes_max:
         raise ConfigError(
-            f"--rdzv-conf ranks=infrastructure refuses spares: Slurm started {node.tasks} nodes, "
-            f"at most {nodes_max} take part (--nnodes), so a spare's number could never be its "
-            "rank; use ranks=previous"
+            f"--rdzv-conf ranks=infrastructure refuses spares: Slurm started {node.nodes_started} "
+            f"nodes, at most {nodes_max} take part (--nnodes), so a spare's number could never be "
+            "its rank; use ranks=previous"
         )
     return RankPolicy(name)
 
@@ -169,12 +178,12 @@ def check_key(prefix: str, key: str, known: Collection[str]) -> None:
         raise ConfigError(f"{prefix}{key} is unknown; {hint}")
 
 
-def _value(key: str, text: str) -> Any:
-    check_key("--rdzv-conf ", key, KINDS)
+def _parse_value(key: str, text: str) -> Any:
+    check_key("--rdzv-conf ", key, KIND_BY_KEY)
     if key == "topology_size" and not text:
         return 0
-    value = KINDS[key].of(text, f"--rdzv-conf {key}")
-    if KINDS[key] is spelling.SECONDS:
+    value = KIND_BY_KEY[key].parse(text, f"--rdzv-conf {key}")
+    if KIND_BY_KEY[key] is spelling.SECONDS:
         may_be_zero = key == "last_call_timeout"
         if value > DURATION_MAX_S or (value == 0 and not may_be_zero):
             raise ConfigError(

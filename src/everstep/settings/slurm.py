@@ -33,10 +33,10 @@ def slurm_task(environ: Mapping[str, str]) -> SlurmTask:
     if not spelling.variable(environ, "SLURM_PROCID"):
         # This process is not a Slurm task. It may run in the shell of `salloc`, for example.
         return SlurmTask(job=job, node=node)
-    is_first = count_in(environ, "SLURM_PROCID") == 0
+    is_task_zero = count_in(environ, "SLURM_PROCID") == 0
     tasks_of_step = count_in(environ, "SLURM_STEP_NUM_TASKS")
     is_in_step = tasks_of_step > 0 or bool(spelling.variable(environ, "SLURM_STEP_ID"))
-    if job and is_first and not is_in_step:
+    if job and is_task_zero and not is_in_step:
         # This is the batch script. Ignore its SLURM_NTASKS, which counts what `srun` would start.
         return SlurmTask(job=job, node=node, tasks=1, is_in_batch_script=True)
     return SlurmTask(job=job, node=node, tasks=tasks_of_step or count_in(environ, "SLURM_NTASKS"))

@@ -1,9 +1,9 @@
 """Parses the values of options, environment variables and config keys.
 
-Each type of value, such as a count or a duration, is a `Kind`. Its *reader* is the parse function.
+Each type of value, such as a count or a duration, is a `Kind`.
 
 Text arrives as editors, shells and container runtimes leave it: with blanks or a carriage return
-around it, with a byte-order mark, or inside the quotes that Docker's `--env-file` keeps. A reader
+around it, with a byte-order mark, or inside the quotes that Docker's `--env-file` keeps. Parsing
 strips all that. An ambiguous value is refused, with an error that says what to write instead.
 Addresses are read in addresses.py.
 """
@@ -50,7 +50,7 @@ HOW_TO_WRITE_A_TIME = "write a time as 90, 0.5, 10s, 1m30s or 2h"
 log = logging.getLogger("everstep")
 
 
-class Misspelled(ValueError):
+class ValueErrorWithHint(ValueError):
     """A parse error whose message tells the user what to write instead."""
 
 
@@ -58,16 +58,16 @@ class Misspelled(ValueError):
 class Kind(Generic[T_co]):
     """One type of value, such as a count or a duration, with the functions that parse it.
 
-    `said` completes the sentence "it must be ...". The readers raise ValueError for what they
+    `expected` completes the sentence "it must be ...". The functions raise ValueError for what they
     cannot read. A kind without `read_list` or `read_table` takes no list or table from a file.
     """
 
-    said: str
+    expected: str
     read: Callable[[str], T_co]
     read_list: Callable[[tuple[str, ...]], T_co] | None = None
     read_table: Callable[[Mapping[str, str]], T_co] | None = None
 
-    def of(self, written: Written, where: str) -> T_co:
+    def parse(self, written: Written, where: str) -> T_co:
         """Parse the value, or raise ConfigError. `where` names its source in the message."""
         try:
             if isinstance(written, str):
@@ -78,8 +78,8 @@ class Kind(Generic[T_co]):
                 return self.read_table(written)
             advice = ""
         except ValueError as error:
-            advice = f"; {error}" if isinstance(error, Misspelled) else ""
-        raise ConfigError(f"{where}={written!r:.{SHOWN_CHARS_MAX}} must be {self.said}{advice}")
+            advice = f"; {error}" if isinstance(error, ValueErrorWithHint) else ""
+        raise ConfigError(f"{where}={written!r:.{SHOWN_CHARS_MAX}} must be {self.expected}{advice}")
 
 
 # ---- text
@@ -90,7 +90,7 @@ def trimmed(text: str) -> str:
     return text.strip().strip(INVISIBLE).strip()
 
 
-def bare(text: str) -> str:
+def unquoted(text: str) -> str:
     """Return the text without the blanks, invisible marks and quotes around it.
 
     This is idempotent, so an agent and its workers get the same value from a variable.
@@ -104,7 +104,7 @@ def bare(text: str) -> str:
 def name(text: str) -> str:
     """Return a name. Quotes are kept, since a job may already be stored under the quoted name."""
     found = trimmed(text)
-    if bare(found) != found:
+    if unquoted(found) != found:
         log.warning(
             "the quotes of %s are part of that name; remove them if they should not be", found
         )
@@ -113,7 +113,7 @@ def name(text: str) -> str:
 
 def word(text: str) -> str:
     """Return a case-insensitive word in lower case, without surrounding blanks and quotes."""
-    return bare(text).lower()
+    return unquoted(text).lower()
 
 
 def key(text: str) -> str:
@@ -121,15 +121,15 @@ def key(text: str) -> str:
     return word(text).lstrip("-").replace("-", "_")
 
 
-def variable(environ: Mapping[str, str], called: str) -> str:
+def variable(environ: Mapping[str, str], variable_name: str) -> str:
     """Return a variable's text unchanged, or "" if it is missing, blank or only quotes."""
-    text = environ.get(called, "")
-    return text if bare(text) else ""
+    text = environ.get(variable_name, "")
+    return text if unquoted(text) else ""
 
 
 def path(text: str) -> str:
     """Return a path with `~` expanded. Blanks and quotes stay only if a file has that very name."""
-    return os.path.expanduser(text if os.path.lexists(text) else bare(text))
+    return os.path.expanduser(text if os.path.lexists(text) else unquoted(text))
 
 
 def decoded(content: bytes) -> str:
@@ -163,7 +163,7 @@ def choice(*choices: str) -> Kind[str]:
 
 def count(text: str) -> int:
     """Read a whole number, 0 or more."""
-    found = int(bare(text))
+    found = int(unquoted(text))
     if found < 0:
         raise ValueError(text)
     return found
@@ -171,16 +171,18 @@ def count(text: str) -> int:
 
 def flag(text: str) -> bool:
     """Read yes or no. As under torchrun, any number but 0 is a yes."""
-    said = word(text)
-    return FLAG_WORDS[said] if said in FLAG_WORDS else int(said) != 0
+    cleaned = word(text)
+    if cleaned in FLAG_WORDS:
+        return FLAG_WORDS[cleaned]
+    return int(cleaned) != 0
 
 
 def number(text: str) -> float:
     """Read a finite number, 0 or more, with a decimal point or a decimal comma."""
-    digits = bare(text)
+    digits = unquoted(text)
     # A number such as `1,500` is ambiguous: it could mean 1500 or 1.5.
     if re.fullmatch(r"[1-9]\d{0,2},\d{3}", digits):
-        raise Misspelled(f"write {digits.replace(',', '')} or {digits.replace(',', '.')}")
+        raise ValueErrorWithHint(f"write {digits.replace(',', '')} or {digits.replace(',', '.')}")
     found = float(digits.replace(",", "."))
     if not 0 <= found < math.inf:
         raise ValueError(text)
@@ -189,18 +191,19 @@ def number(text: str) -> float:
 
 def seconds(text: str) -> float:
     """Read a time, 0 or more: a number of seconds, or numbers with units, as in `1m30s`."""
-    said = word(text)
-    if clock := re.fullmatch(r"(\d+):(\d\d)", said):
+    cleaned = word(text)
+    if clock := re.fullmatch(r"(\d+):(\d\d)", cleaned):
         first, second = clock.groups()
-        raise Misspelled(f"write {first}m{second}s or {first}h{second}m")
-    if clock := re.fullmatch(r"(\d+):(\d\d):(\d\d)", said):
-        said = "{}h{}m{}s".format(*clock.groups())
+        raise ValueErrorWithHint(f"write {first}m{second}s or {first}h{second}m")
+    if clock := re.fullmatch(r"(\d+):(\d\d):(\d\d)", cleaned):
+        cleaned = "{}h{}m{}s".format(*clock.groups())
     try:
-        return _with_units(said) if re.match(r"[\d.,]+\s*[dhms]", said) else number(said)
-    except Misspelled:
+        has_unit = re.match(r"[\d.,]+\s*[dhms]", cleaned) is not None
+        return _with_units(cleaned) if has_unit else number(cleaned)
+    except ValueErrorWithHint:
         raise
     except ValueError:
-        raise Misspelled(HOW_TO_WRITE_A_TIME) from None
+        raise ValueErrorWithHint(HOW_TO_WRITE_A_TIME) from None
 
 
 def _with_units(text: str) -> float:
@@ -209,11 +212,11 @@ def _with_units(text: str) -> float:
     # The text is invalid if anything is left after all its parts are removed.
     if len(text) > SHOWN_CHARS_MAX or part.sub("", text):
         raise ValueError(text)
-    sizes = {unit: size for size, units in UNITS.items() for unit in units}
+    seconds_by_unit = {unit: size for size, units in UNITS.items() for unit in units}
     total = 0.0
     last_size = math.inf
     for digits, unit in part.findall(text):
-        size = sizes.get(unit) if unit else NEXT_SMALLER.get(last_size)
+        size = seconds_by_unit.get(unit) if unit else NEXT_SMALLER.get(last_size)
         if size is None or size >= last_size:
             raise ValueError(text)
         total += number(digits) * size
@@ -229,7 +232,7 @@ def limit(text: str) -> float | None:
         return None
     found = seconds(text)
     if found == 0:
-        raise Misspelled("write null for no limit")
+        raise ValueErrorWithHint("write null for no limit")
     return found
 
 
@@ -238,33 +241,35 @@ def limit(text: str) -> float | None:
 
 def items(text: str) -> tuple[str, ...]:
     """Read words that are separated by commas or whitespace."""
-    found = (bare(item) for item in re.split(r"[,\s]+", bare(text)))
+    found = (unquoted(item) for item in re.split(r"[,\s]+", unquoted(text)))
     return tuple(item for item in found if item)
 
 
-def pairs(text: str, sign: str) -> dict[str, str]:
-    """Read `NAME=VALUE,NAME=VALUE`, with `sign` in place of `=`. Names must be unique."""
+def pairs(text: str, separator: str) -> dict[str, str]:
+    """Read `NAME=VALUE,NAME=VALUE`, with `separator` in place of `=`. Names must be unique."""
     # The comma in `timeout=0,5` is a decimal comma, since no NAME=VALUE pair follows it.
-    parts = re.split(r"(?<!\d),|,(?!\d+ ?[a-z]*\s*(?:,|$))", bare(text))
+    parts = re.split(r"(?<!\d),|,(?!\d+ ?[a-z]*\s*(?:,|$))", unquoted(text))
     found: dict[str, str] = {}
     for part in filter(str.strip, parts):
         # A value may contain an equals sign, and a name may contain a colon.
-        first, has_sign, value = part.partition(sign) if sign == "=" else part.rpartition(sign)
-        first = first.strip()
-        if not has_sign or not first or first in found:
+        pair_name, has_separator, value = (
+            part.partition(separator) if separator == "=" else part.rpartition(separator)
+        )
+        pair_name = pair_name.strip()
+        if not has_separator or not pair_name or pair_name in found:
             raise ValueError(text)
-        found[first] = value.strip()
+        found[pair_name] = value.strip()
     return found
 
 
-def listed(said: str, read: Callable[[str], T]) -> Kind[T]:
+def listed(expected: str, read: Callable[[str], T]) -> Kind[T]:
     """Return a Kind that accepts comma-separated text or, from a config file, a list."""
-    return Kind(said, read, read_list=lambda written: read(",".join(written)))
+    return Kind(expected, read, read_list=lambda written: read(",".join(written)))
 
 
 VERBATIM = Kind("one text", str)
 NAME = Kind("one text", name)
-BARE = Kind("one text", bare)
+BARE = Kind("one text", unquoted)
 WORD = Kind("one word", word)
 PATH = Kind("a path", path)
 FLAG = Kind("1 or 0", flag)

@@ -14,7 +14,7 @@ NEWEST_TESTED = (2, 16)
 _RELEASE = re.compile(r"(\d+)\.(\d+)")
 
 _log = logging.getLogger("everstep")
-_warned: set[str] = set()
+_versions_warned_of: set[str] = set()
 
 
 def check_torch(torch: ModuleType) -> None:
@@ -24,22 +24,22 @@ def check_torch(torch: ModuleType) -> None:
     (collectives/torch_private.py). A release may change those names, but most releases do not.
     """
     version = getattr(torch, "__version__", None)
-    where = getattr(torch, "__file__", None)
+    path = getattr(torch, "__file__", None)
     if _RELEASE.match(str(version)) is None:
         # A folder named torch in the working directory is imported as an empty package.
         raise ConfigError(
             f"what `import torch` found is not PyTorch: version {version}, at "
-            f"{where or list(torch.__path__)}; rename it, or run from another folder"
+            f"{path or list(torch.__path__)}; rename it, or run from another folder"
         )
     release = release_of(str(version))
     if release < OLDEST:
         raise ConfigError(
-            f"torch {version} (at {where}) is too old: Everstep needs torch {_dotted(OLDEST)} or "
+            f"torch {version} (at {path}) is too old: Everstep needs torch {_dotted(OLDEST)} or "
             f"newer and is tested up to {_dotted(NEWEST_TESTED)}; pip install --upgrade "
             f"'torch>={_dotted(OLDEST)}'"
         )
-    if release > NEWEST_TESTED and str(version) not in _warned:
-        _warned.add(str(version))
+    if release > NEWEST_TESTED and str(version) not in _versions_warned_of:
+        _versions_warned_of.add(str(version))
         _log.warning(
             "torch %s is newer than %s, the newest that this Everstep was tested with; if its "
             "collectives misbehave, use that one or a newer Everstep",

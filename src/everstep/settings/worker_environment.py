@@ -15,8 +15,7 @@ from collections.abc import Iterator, Mapping
 # These variables tell a process its place among the ranks.
 _RANK_VARIABLES = ("RANK", "WORLD_SIZE")
 
-# `without_job` removes these variables, which describe the job that a worker belongs to.
-_OF_THE_JOB = (
+_JOB_VARIABLES = (
     "RANK",
     "LOCAL_RANK",
     "GROUP_RANK",
@@ -31,7 +30,7 @@ _OF_THE_JOB = (
     "MASTER_ADDR",
     "MASTER_PORT",
 )
-_PREFIXES_OF_THE_JOB = ("TORCHELASTIC_", "PET_", "EVERSTEP_")
+_JOB_VARIABLE_PREFIXES = ("TORCHELASTIC_", "PET_", "EVERSTEP_")
 
 
 def monitor_paths() -> tuple[str, str] | None:
@@ -40,8 +39,8 @@ def monitor_paths() -> tuple[str, str] | None:
     The rank monitor is the part of the agent that watches this worker for hangs. Returns None if
     this process has no monitor.
     """
-    page, comma, wake = os.environ.get("EVERSTEP_MONITOR", "").partition(",")
-    return (page, wake) if comma and page and wake else None
+    page_path, comma, pipe_path = os.environ.get("EVERSTEP_MONITOR", "").partition(",")
+    return (page_path, pipe_path) if comma and page_path and pipe_path else None
 
 
 def error_path() -> str:
@@ -76,14 +75,14 @@ class Grouping(enum.Enum):
 
 def grouping() -> Grouping:
     """Return how the agent has divided the job's workers."""
-    said = os.environ.get("EVERSTEP_GROUPING", "")
-    return next((known for known in Grouping if known.value == said), Grouping.GIVEN)
+    text = os.environ.get("EVERSTEP_GROUPING", "")
+    return next((known for known in Grouping if known.value == text), Grouping.GIVEN)
 
 
 def local_rank() -> int:
     """Return LOCAL_RANK, which is also the index of this worker's GPU, or 0 if it is not set."""
-    said = os.environ.get("LOCAL_RANK", "")
-    return int(said) if said.isdecimal() else 0
+    text = os.environ.get("LOCAL_RANK", "")
+    return int(text) if text.isdecimal() else 0
 
 
 def has_lighthouse() -> bool:
@@ -105,7 +104,7 @@ def without_job(environ: Mapping[str, str]) -> Mapping[str, str]:
     return {
         name: value
         for name, value in environ.items()
-        if name not in _OF_THE_JOB and not name.startswith(_PREFIXES_OF_THE_JOB)
+        if name not in _JOB_VARIABLES and not name.startswith(_JOB_VARIABLE_PREFIXES)
     }
 
 

@@ -1,16 +1,16 @@
 """Finds which rank of a node hangs.
 
 Each rank records its heartbeats and its open *sections* (named parts of the script) in a page of
-shared memory (monitor/page.py). A *look* is one poll of that page and of /proc, and its result is a
-`View`. A *limit* is a timeout, which is either configured or learned (limits.py).
+shared memory (monitor/page.py). Polling that page and /proc gives a `View` of the rank. Its limits
+(timeouts) are either configured or learned (limits.py).
 
-`HangJudge` asks for a look at a rank only when a deadline may have passed. `due` returns the ranks
-to look at. `receive` takes their views, judges them, and plans the next look:
+`HangJudge` has a rank polled only when a deadline may have passed. `due` returns the ranks to poll.
+`receive` takes their views, judges them, and schedules the next poll:
 
 - An activity with a limit, such as an open section, has two deadlines. The *hard* one is the limit
   itself. The *soft* one is a fraction of the limit, and makes the rank suspect.
-- An activity that began after the last look cannot time out before the shortest limit has passed.
-  So even a rank that opens 100,000 sections a second costs only one look per shortest limit.
+- An activity that began after the last poll cannot time out before the shortest limit has passed.
+  So even a rank that opens 100,000 sections a second costs only one poll per shortest limit.
 
 These are the rules:
 
@@ -41,15 +41,15 @@ import msgspec
 
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Limits, Observed
 
-# The minimum interval between two looks at a rank, unless a hard deadline comes sooner.
-LOOK_MIN_S = 0.05
-# The maximum interval between two looks at a rank. Looks also collect the data for learned limits.
-LOOK_MAX_S = 10.0
+# The minimum interval between two polls of a rank, unless a hard deadline comes sooner.
+POLL_MIN_S = 0.05
+# The maximum interval between two polls of a rank. Polls also collect the data for learned limits.
+POLL_MAX_S = 10.0
 # A suspect rank is polled at least once in this fraction of the shortest limit. Every rank is
 # polled at least once in this fraction of the limit for stopped processes.
-LOOK_SUSPECT = 0.1
+CLOSE_POLL_SHARE = 0.1
 # If `due` has returned a rank and no view of it arrives, the rank is due again after this time.
-LOOK_AGAIN_S = 1.0
+POLL_RETRY_S = 1.0
 # The shortest delay of the monitor that counts (R6), and how many such delays are remembered.
 LATENESS_MIN_S = 0.05
 PAUSES_MAX = 16
@@ -94,7 +94,7 @@ class Section(msgspec.Struct, frozen=True):
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True):
-    """What a look at a rank has shown."""
+    """What a poll of a rank has shown."""
 
     heartbeat_at: float | None = None
     sections: tuple[Section, ...] = ()
@@ -117,7 +117,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
         return min((section.since for section in self.sections if section.waits), default=None)
 
     @property
-    def has_given_sign(self) -> bool:
+    def has_shown_life(self) -> bool:
         """Whether the rank has sent a heartbeat or used a section."""
         return (
             self.heartbeat_at is not None or bool(self.sections) or self.outside_since is not None
@@ -145,7 +145,7 @@ class Clock(msgspec.Struct, frozen=True):
     limit_s: float
     section: str = ""
 
-    def told(self, now: float) -> str:
+    def describe(self, now: float) -> str:
         """Describe this activity, its age and its limit, for a log line."""
         age = now - self.since
         what = {
@@ -194,10 +194,10 @@ class _Rank(msgspec.Struct):
     view: View = View()
     # When the process was first seen in its present /proc state. In state D, CPU use resets this.
     state_since: float = 0.0
-    # When the next look is due.
-    look_at: float = 0.0
+    # When the next poll is due.
+    poll_at: float = 0.0
     # When the rank's timeouts were last restarted, because it had waited for a rank that hung.
-    excused_at: float = -math.inf
+    timeouts_restarted_at: float = -math.inf
     is_suspect: bool = False
     is_hung: bool = False
 
@@ -205,7 +205,7 @@ class _Rank(msgspec.Struct):
 class _Pause(NamedTuple):
     """A time in which the monitor itself did not run."""
 
-    over_at: float
+    ended_at: float
     length_s: float
 
 
@@ -223,7 +223,7 @@ class HangJudge:
 
     def watch(self, rank: int, spawned_at: float, now: float) -> None:
         """Begin to watch a new process."""
-        self._ranks[rank] = _Rank(rank, spawned_at, state_since=now, look_at=now + LOOK_MIN_S)
+        self._ranks[rank] = _Rank(rank, spawned_at, state_since=now, poll_at=now + POLL_MIN_S)
 
     def forget(self, rank: int) -> None:
         if self._ranks.pop(rank, None) is not None:
@@ -231,53 +231,53 @@ class HangJudge:
 
     def set_timeouts(self, rank: int, timeouts: Mapping[str, float | None], now: float) -> None:
         """Take the limits that this rank's script has calculated."""
-        self.limits.set_by(rank, timeouts)
-        self._look_soon(now)
+        self.limits.set_calculated(rank, timeouts)
+        self._poll_soon(now)
 
     def excuse(self, ranks: Iterable[int], now: float) -> None:
         """Restart the timeouts of these ranks, since they waited for a rank that is being ended."""
         for rank in ranks:
             if rank in self._ranks:
-                self._ranks[rank].excused_at = now
+                self._ranks[rank].timeouts_restarted_at = now
 
     def next_deadline(self) -> float | None:
-        self._wake_at = min((rank.look_at for rank in self._not_hung()), default=None)
+        self._wake_at = min((rank.poll_at for rank in self._ranks_not_hung()), default=None)
         return self._wake_at
 
     def due(self, now: float) -> list[int]:
-        """Return the ranks to look at now.
+        """Return the ranks to poll now.
 
         If one of them may hang, all ranks are returned, to find out which rank waits for which.
         """
-        self._forgive_own_lateness(now)
-        due = [rank for rank in self._not_hung() if now >= rank.look_at]
+        self._record_own_lateness(now)
+        due = [rank for rank in self._ranks_not_hung() if now >= rank.poll_at]
         if any(self._expired_clock(rank, now) is not None for rank in due):
-            due = self._not_hung()
+            due = self._ranks_not_hung()
         for rank in due:
-            rank.look_at = now + LOOK_AGAIN_S
+            rank.poll_at = now + POLL_RETRY_S
         return [rank.number for rank in due]
 
     def receive(self, views: Mapping[int, View], now: float) -> list[Finding]:
         """Judge the views of these ranks. `now` must be measured before any view was read."""
         watched = [self._ranks[number] for number in views if number in self._ranks]
-        seen = [rank for rank in watched if not rank.is_hung]
+        polled = [rank for rank in watched if not rank.is_hung]
         shortest_before = self.limits.shortest()
-        for rank in seen:
+        for rank in polled:
             self._take_view(rank, views[rank.number], now)
         findings: list[Finding] = []
-        for rank in seen:
+        for rank in polled:
             findings += self._update_suspicion(rank, now)
-        for rank in seen:
+        for rank in polled:
             # A rank may have been blamed earlier in this loop.
             if not rank.is_hung and (clock := self._expired_clock(rank, now)) is not None:
                 findings += self._find_hung(rank, clock, now)
-        for rank in seen:
-            self._plan_look(rank, now)
+        for rank in polled:
+            self._schedule_poll(rank, now)
         if self.limits.shortest() != shortest_before:
-            self._look_soon(now)
+            self._poll_soon(now)
         return findings
 
-    def _not_hung(self) -> list[_Rank]:
+    def _ranks_not_hung(self) -> list[_Rank]:
         return [rank for rank in self._ranks.values() if not rank.is_hung]
 
     def _take_view(self, rank: _Rank, view: View, now: float) -> None:
@@ -306,7 +306,7 @@ class HangJudge:
             add(Mechanism.UNINTERRUPTIBLE, rank.state_since, self._policy.uninterruptible_s)
         if view.is_over:
             return clocks
-        if not view.has_given_sign:
+        if not view.has_shown_life:
             add(Mechanism.INITIAL, rank.spawned_at, self._policy.initial_s)
         if (heartbeat_since := self._heartbeat_since(view)) is not None:
             add(Mechanism.HEARTBEAT, heartbeat_since, self.limits.limit(HEARTBEAT))
@@ -334,54 +334,54 @@ class HangJudge:
         return self._deadline(rank, clock, clock.limit_s * self._policy.soft_share)
 
     def _deadline(self, rank: _Rank, clock: Clock, allowed_s: float) -> float:
-        paused_s = sum(pause.length_s for pause in self._pauses if pause.over_at > clock.since)
-        return max(clock.since, rank.excused_at) + allowed_s + paused_s
+        paused_s = sum(pause.length_s for pause in self._pauses if pause.ended_at > clock.since)
+        return max(clock.since, rank.timeouts_restarted_at) + allowed_s + paused_s
 
     def _expired_clock(self, rank: _Rank, now: float) -> Clock | None:
         """Return the activity whose hard deadline has passed first, if any has passed."""
         expired = [clock for clock in self._clocks(rank) if now >= self._hard_deadline(rank, clock)]
         return min(expired, key=lambda clock: self._hard_deadline(rank, clock), default=None)
 
-    def _forgive_own_lateness(self, now: float) -> None:
+    def _record_own_lateness(self, now: float) -> None:
         if self._wake_at is not None and now - self._wake_at >= LATENESS_MIN_S:
             self._pauses.append(_Pause(now, now - self._wake_at))
             self._pauses = self._pauses[-PAUSES_MAX:]
         self._wake_at = None
 
-    # ---- when to look
+    # ---- when to poll
 
-    def _plan_look(self, rank: _Rank, now: float) -> None:
-        """Schedule the next look: at the rank's next deadline, or after its polling interval."""
-        look_at = now + self._look_interval(rank)
+    def _schedule_poll(self, rank: _Rank, now: float) -> None:
+        """Schedule the next poll: at the rank's next deadline, or after its polling interval."""
+        poll_at = now + self._poll_interval(rank)
         clocks = self._clocks(rank)
         for clock in clocks:
             if (soft := self._soft_deadline(rank, clock)) > now:
-                look_at = min(look_at, soft)
-        look_at = max(look_at, now + LOOK_MIN_S)
+                poll_at = min(poll_at, soft)
+        poll_at = max(poll_at, now + POLL_MIN_S)
         # A hard deadline is met exactly, however soon it comes.
         for clock in clocks:
             if (hard := self._hard_deadline(rank, clock)) > now:
-                look_at = min(look_at, hard)
-        rank.look_at = look_at
+                poll_at = min(poll_at, hard)
+        rank.poll_at = poll_at
 
-    def _look_interval(self, rank: _Rank) -> float:
+    def _poll_interval(self, rank: _Rank) -> float:
         """Return a polling interval short enough to catch a timeout that starts running now."""
         policy = self._policy
-        share = LOOK_SUSPECT if rank.is_suspect else policy.soft_share
-        intervals = [LOOK_MAX_S]
+        share = CLOSE_POLL_SHARE if rank.is_suspect else policy.soft_share
+        intervals = [POLL_MAX_S]
         if (shortest := self.limits.shortest()) is not None:
             intervals.append(shortest * share)
-        # Only a look shows that a process is stopped, so its clock starts up to one interval late.
+        # Only a poll shows that a process is stopped, so its clock starts up to one interval late.
         if policy.stopped_s is not None:
-            intervals.append(policy.stopped_s * LOOK_SUSPECT)
+            intervals.append(policy.stopped_s * CLOSE_POLL_SHARE)
         if policy.uninterruptible_s is not None:
             intervals.append(policy.uninterruptible_s * share)
         return min(intervals)
 
-    def _look_soon(self, now: float) -> None:
-        """Bring all looks forward, since the limits have changed."""
+    def _poll_soon(self, now: float) -> None:
+        """Bring all polls forward, since the limits have changed."""
         for rank in self._ranks.values():
-            rank.look_at = min(rank.look_at, now + LOOK_MIN_S)
+            rank.poll_at = min(rank.poll_at, now + POLL_MIN_S)
 
     # ---- who is suspect, and who hangs
 
@@ -390,7 +390,7 @@ class HangJudge:
         if late and not rank.is_suspect:
             rank.is_suspect = True
             worst = min(late, key=lambda clock: self._hard_deadline(rank, clock))
-            return [Suspected(rank.number, worst.told(now), worst)]
+            return [Suspected(rank.number, worst.describe(now), worst)]
         if rank.is_suspect and not late:
             rank.is_suspect = False
             return [Cleared(rank.number, "it moves on")]
@@ -398,28 +398,27 @@ class HangJudge:
 
     def _find_hung(self, rank: _Rank, clock: Clock, now: float) -> list[Finding]:
         """Find the ranks to blame for this rank's expired limit (R5). There may be none yet."""
-        # A *holder* is a rank that blocks this one.
-        holders = self._blocking_ranks(rank, clock)
-        if not holders:
+        blockers = self._blocking_ranks(rank, clock)
+        if not blockers:
             return [self._declare_hung(rank, clock, now)]
         overdue: list[Finding] = [
-            self._declare_hung(holder, own_clock, now)
-            for holder in holders
-            if (own_clock := self._expired_clock(holder, now)) is not None
+            self._declare_hung(blocker, own_clock, now)
+            for blocker in blockers
+            if (own_clock := self._expired_clock(blocker, now)) is not None
         ]
         if overdue:
             return overdue
-        # A holder within its own limits is left alone. One without limits is judged by `clock`.
-        unlimited = [holder for holder in holders if not self._has_limit(holder)]
-        return [self._declare_hung(holder, clock, now, rank.number) for holder in unlimited]
+        # A blocker within its own limits is left alone. One without limits is judged by `clock`.
+        unlimited = [blocker for blocker in blockers if not self._has_limit(blocker)]
+        return [self._declare_hung(blocker, clock, now, rank.number) for blocker in unlimited]
 
     def _blocking_ranks(self, waiter: _Rank, clock: Clock) -> list[_Rank]:
         """Return the ranks that block `waiter`, or [] if `clock` is for its own state T or D."""
         if clock.mechanism in (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE):
             return []
-        others = [rank for rank in self._not_hung() if rank is not waiter]
-        active = [rank for rank in others if rank.view.has_given_sign and not rank.view.is_over]
-        return [rank for rank in active if _is_held_by(waiter, rank, clock)]
+        others = [rank for rank in self._ranks_not_hung() if rank is not waiter]
+        active = [rank for rank in others if rank.view.has_shown_life and not rank.view.is_over]
+        return [rank for rank in active if _is_blocked_by(waiter, rank, clock)]
 
     def _has_limit(self, rank: _Rank) -> bool:
         """Return whether the rank has a running timeout, or is in a section set to have none."""
@@ -435,22 +434,22 @@ class HangJudge:
         rank.is_hung = True
         waiting: list[tuple[int, str]] = []
         for other in self._ranks.values():
-            if other is not rank and _is_held_by(other, rank, clock):
-                other.excused_at = now
+            if other is not rank and _is_blocked_by(other, rank, clock):
+                other.timeouts_restarted_at = now
                 names = [section.name for section in other.view.sections if section.waits]
                 waiting += [(other.number, name) for name in names]
-        detail = clock.told(now)
+        detail = clock.describe(now)
         if blamed_by is not None:
             detail = f"another rank waits for it: {detail}"
         return Hung(rank.number, detail, clock, tuple(waiting), blamed_by)
 
 
-def _is_held_by(waiter: _Rank, holder: _Rank, clock: Clock) -> bool:
-    """Return whether `waiter` waits, and `holder` has not arrived at that wait yet (R5)."""
+def _is_blocked_by(waiter: _Rank, blocker: _Rank, clock: Clock) -> bool:
+    """Return whether `waiter` waits, and `blocker` has not arrived at that wait yet (R5)."""
     since = waiter.view.waits_since
-    if since is None or holder.view.waits_since is not None:
+    if since is None or blocker.view.waits_since is not None:
         return False
-    # Ranks come out of the same wait at only about the same time. So the holder may have left the
+    # Ranks come out of the same wait at only about the same time. So the blocker may have left the
     # previous wait a little after the waiter entered the current one.
     slack_s = clock.limit_s / 2
-    return holder.view.passed_at is None or holder.view.passed_at <= since + slack_s
+    return blocker.view.passed_at is None or blocker.view.passed_at <= since + slack_s

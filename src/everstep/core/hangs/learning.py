@@ -6,12 +6,12 @@ times the longest of these reports, and never less than a floor. The two uses di
                          an agent                          the lighthouse
     its code             core/hangs/limits.py              core/lighthouse/progress.py
     who reports          the ranks of its node             the members of the quorum
-    the interval         a section, or between beats       computing between two collectives
+    the interval         a section, or between heartbeats  computing between two collectives
     who measures it      monitor/track.py                  the member, for its Heartbeat
     it is learned after  16 intervals of one rank          10 steps of a member
     the factor           5, or --ft-safety-factor          10
 
-A *section* is a block of the script in `with es.section()`, and *beats* are a rank's heartbeats.
+A *section* is a block of the script in `with es.section()`.
 The safety factor is an idea of NVIDIA's resiliency extension.
 """
 
@@ -51,7 +51,9 @@ class LearnedLimit(Generic[_Reporter]):
             self._find_longest()
 
     def keep_only(self, is_kept: Callable[[_Reporter], bool]) -> None:
-        self._reports = {who: report for who, report in self._reports.items() if is_kept(who)}
+        self._reports = {
+            reporter: report for reporter, report in self._reports.items() if is_kept(reporter)
+        }
         self._find_longest()
 
     def _find_longest(self) -> None:

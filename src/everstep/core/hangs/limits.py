@@ -22,13 +22,13 @@ from everstep.core.hangs.learning import LearnedLimit
 HEARTBEAT = "<heartbeat>"
 OUTSIDE = "<outside>"
 
-# Learning skips a process's first WARM_UP intervals of each kind. They include compilation, the
-# filling of caches and the first allocations.
+# Learning skips a process's first intervals of each kind. They include compilation, the filling of
+# caches and the first allocations.
 WARM_UP = 3
 # A limit is learned once one rank has seen this many intervals after its warm-up.
 ENOUGH = 16
 # The half-life of a remembered interval, as a multiple of the interval's length.
-HALF_LIFE = 100.0
+HALF_LIFE_FACTOR = 100.0
 
 
 def is_section(key: str) -> bool:
@@ -69,7 +69,7 @@ class Limits:
         self._calculated: dict[str, float | None] = {}
         self._observed_by_rank: dict[Hashable, dict[str, Observed]] = {}
         # `_learning` has every observed key. A key also enters `_learned` once some rank has seen
-        # ENOUGH intervals of that kind. Both dicts then hold the same LearnedLimit object.
+        # enough intervals of that kind. Both dicts then hold the same LearnedLimit object.
         self._learning: dict[str, LearnedLimit[Hashable]] = {}
         self._learned: dict[str, LearnedLimit[Hashable]] = {}
 
@@ -108,7 +108,7 @@ class Limits:
         limits = (self.limit(key) for key in keys)
         return min((limit for limit in limits if limit is not None), default=None)
 
-    def set_by(self, rank: Hashable, timeouts: Mapping[str, float | None]) -> None:
+    def set_calculated(self, rank: Hashable, timeouts: Mapping[str, float | None]) -> None:
         """Take the limits that this rank's script has calculated. They hold for all ranks.
 
         They may be based on a single interval, so `floor_s` applies to them, too.
@@ -126,7 +126,7 @@ class Limits:
         before = self._observed_by_rank.get(rank, {})
         seen = dict(observed)
         # After a restart, the previous process's observations of a key count too, until the new
-        # process has seen ENOUGH intervals of that key.
+        # process has seen enough intervals of that key.
         inherited = [key for key in before if key not in seen or seen[key].count < ENOUGH]
         merge(seen, [(key, before[key]) for key in inherited])
         if seen == before:
@@ -170,5 +170,5 @@ def faded(longest_s: float, after_s: float) -> float:
     """Return the remembered interval `longest_s` after it has decayed for `after_s` seconds."""
     if longest_s <= 0.0:
         return 0.0
-    half_lives = max(after_s / (HALF_LIFE * longest_s), 0.0)
+    half_lives = max(after_s / (HALF_LIFE_FACTOR * longest_s), 0.0)
     return float(longest_s * 0.5**half_lives)

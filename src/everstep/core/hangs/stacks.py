@@ -6,17 +6,18 @@ so the main thread comes last. It lists each thread from its innermost frame out
 
 import re
 from collections.abc import Sequence
+from typing import NamedTuple
 
 # This is the folder of Everstep's own source.
 OURS = __file__.rpartition("/core/")[0]
-_LIBRARY = re.compile(
+_LIBRARY_PATH = re.compile(
     rf"<frozen|.*/(site-packages|dist-packages|lib/python3[^/]*)/|{re.escape(OURS)}/"
 )
 _FRAME = re.compile(r'^  File "(?P<file>[^"]*)", line (?P<line>\d+) in (?P<function>.*)$')
-_THREAD = re.compile(r"^(Current thread|Thread) ", re.MULTILINE)
+_THREAD_HEADING = re.compile(r"^(Current thread|Thread) ", re.MULTILINE)
 # After a rank's own stacks come those of its child processes, such as DataLoader workers. Each
 # child's heading begins with this word.
-_CHILD = "Process "
+_CHILD_HEADING = "Process "
 _CUT_MARK = "\n..."
 
 # A rank that waits for others is in a collective, or in a backward pass that ends in one.
@@ -28,18 +29,24 @@ _WAITS_IN_FILES = (
 )
 _WAITS_IN_FUNCTIONS = ("_engine_run_backward",)
 # These files only pass a call on.
-_PASSED_ON = ("torch/_ops.py", "torch/utils/_contextlib.py")
+_DISPATCH_FILES = ("torch/_ops.py", "torch/utils/_contextlib.py")
 # DistributedDataParallel and its like call the user's module in these functions.
-_WRAPS = ("forward", "_run_ddp_forward")
+_WRAPPER_FUNCTIONS = ("forward", "_run_ddp_forward")
+
+
+class Frame(NamedTuple):
+    file: str
+    line: str
+    function: str
 
 
 def child_heading(pid: int) -> str:
     """Return the heading for the stacks of a rank's child process."""
-    return f"{_CHILD}{pid}, a child of it:\n"
+    return f"{_CHILD_HEADING}{pid}, a child of it:\n"
 
 
 def _without_children(stacks: str) -> str:
-    return stacks.partition(f"\n{_CHILD}")[0]
+    return stacks.partition(f"\n{_CHILD_HEADING}")[0]
 
 
 def own_line(places: Sequence[tuple[str, str]]) -> str:
@@ -48,20 +55,20 @@ def own_line(places: Sequence[tuple[str, str]]) -> str:
     Each place is a file and a line. The innermost one comes first.
     """
     for file, line in places:
-        if not _LIBRARY.match(file):
+        if not _LIBRARY_PATH.match(file):
             return f"{file.rpartition('/')[2]}:{line}"
     return ""
 
 
-def main_thread(stacks: str) -> list[tuple[str, str, str]]:
-    """Return file, line and function of each frame of the rank's main thread, innermost first."""
-    frames: list[tuple[str, str, str]] = []
+def main_thread(stacks: str) -> list[Frame]:
+    """Return the frames of the rank's main thread, innermost first."""
+    frames: list[Frame] = []
     for line in _without_children(stacks).splitlines():
         # Each thread's heading discards the frames so far, so only the last thread's remain.
-        if _THREAD.match(line):
+        if _THREAD_HEADING.match(line):
             frames = []
         elif (found := _FRAME.match(line)) is not None:
-            frames.append((found["file"], found["line"], found["function"]))
+            frames.append(Frame(found["file"], found["line"], found["function"]))
     return frames
 
 
@@ -69,7 +76,7 @@ def cut(stacks: str, chars_max: int) -> str:
     """Shorten the stacks to `chars_max`: keep the main thread from its innermost frame outwards."""
     if len(stacks) <= chars_max:
         return stacks
-    thread_starts = [found.start() for found in _THREAD.finditer(_without_children(stacks))]
+    thread_starts = [found.start() for found in _THREAD_HEADING.finditer(_without_children(stacks))]
     from_main = stacks[thread_starts[-1] :] if thread_starts else stacks
     return from_main[: chars_max - len(_CUT_MARK)] + _CUT_MARK
 
@@ -81,10 +88,10 @@ def waits_for_others(stacks: str) -> bool | None:
         return None
     for file, _, function in frames:
         is_standard_library = "/lib/python3" in file and "site-packages" not in file
-        if is_standard_library or file.endswith(_PASSED_ON):
+        if is_standard_library or file.endswith(_DISPATCH_FILES):
             # Such code waits on behalf of its caller, so the caller's frame decides.
             continue
-        if function in _WRAPS:
+        if function in _WRAPPER_FUNCTIONS:
             # The thread is inside the wrapped module, which shows no frame if it is written in C.
             return False
         return any(part in file for part in _WAITS_IN_FILES) or function in _WAITS_IN_FUNCTIONS

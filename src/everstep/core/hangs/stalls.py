@@ -2,8 +2,8 @@
 
 All that is known of such a script is when its optimizers step. A long first validation or a final
 upload makes no steps either, so a *stall* (a long time without a step) is at first only reported.
-The stacks tell more: a rank is *busy* if its stack changes from one *look* (a poll) to the next, or
-if it does I/O. A rank that hangs does neither.
+The stacks tell more: a rank is *busy* if its stack changes from one poll to the next, or if it does
+I/O. A rank that hangs does neither.
 
     no step for the limit                        a stall, which is reported
     and no rank has been busy for 6 * floor_s    it is overdue: `--restart-on-hang` acts
@@ -24,15 +24,15 @@ from everstep.core.hangs.limits import ENOUGH, WARM_UP, faded
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
 from everstep.core.status.node_news import Stall
 
-# CAUTION * `floor_s` is the minimum limit until the limit is learned. It is also how long no rank
-# must have been busy for a stall to be overdue.
-CAUTION = 6.0
+# This multiple of `floor_s` is the minimum limit until the limit is learned. It is also how long no
+# rank must have been busy for a stall to be overdue.
+CAUTION_FACTOR = 6.0
 OVERDUE_BUSY_S = 1800.0
-# A longer gap between two looks means that the machine was suspended. The excess is not counted.
-LOOK_MAX_S = 5.0
-# A rank that reads or writes this much between two looks is busy. Idle libraries do less.
+# A longer gap between two polls means that the machine was suspended. The excess is not counted.
+POLL_GAP_MAX_S = 5.0
+# A rank that reads or writes this much between two polls is busy. Idle libraries do less.
 BUSY_BYTES = 1 << 16
-NAMED_MAX = 3
+LISTED_MAX = 3
 STACKS_CHARS_MAX = 8000
 # The frames from this file outwards have only started the script.
 _LAUNCHER = f"{OURS}/launcher/script.py"
@@ -65,24 +65,21 @@ class Sight(NamedTuple):
 class StallJudge:
     """Detects a stall among one group's ranks on one node. Ranks are identified by name.
 
-    At each look call `note`. If it returns True, pass each rank's Sight to `judge`.
+    At each poll call `note`. If it returns True, pass each rank's Sight to `judge`.
     """
 
     def __init__(self, policy: StallPolicy) -> None:
         self._policy = policy
-        self._looked_at: float | None = None
+        self._polled_at: float | None = None
         self._stepped: dict[str, Stepped] = {}
-        # For each rank, the seconds that it has been observed without a step.
-        self._quiet_s: dict[str, float] = {}
+        self._without_step_s: dict[str, float] = {}
         # The longest pause between steps, and when it ended. Its weight decays from then on.
         self._peak_s = 0.0
         self._peak_at = 0.0
-        # The longest pause during the first WARM_UP steps.
-        self._warm_up_s = 0.0
-        self._limit_s = CAUTION * policy.floor_s
+        self._longest_in_warm_up_s = 0.0
+        self._limit_s = CAUTION_FACTOR * policy.floor_s
         self._sights: Mapping[str, Sight] = {}
-        # The seconds since any rank was last busy.
-        self._still_s = 0.0
+        self._all_idle_s = 0.0
         # The rank of this node that most likely caused the latest stall.
         self.suspect = ""
 
@@ -97,38 +94,38 @@ class StallJudge:
 
     def note(self, ranks: Mapping[str, Stepped], now: float) -> bool:
         """Record the step counts of the ranks that have stepped. Return whether to call `judge`."""
-        passed_s = 0.0 if self._looked_at is None else min(now - self._looked_at, LOOK_MAX_S)
-        self._looked_at = now
-        quiet_s = dict.fromkeys(ranks, 0.0)
+        elapsed_s = 0.0 if self._polled_at is None else min(now - self._polled_at, POLL_GAP_MAX_S)
+        self._polled_at = now
+        without_step_s = dict.fromkeys(ranks, 0.0)
         for name, stepped in ranks.items():
             before = self._stepped.get(name)
             if before == stepped:
-                quiet_s[name] = self._quiet_s[name] + passed_s
+                without_step_s[name] = self._without_step_s[name] + elapsed_s
             elif before is not None:
                 self._learn(before, stepped)
         has_stepped = self._stepped != ranks
         self._stepped = dict(ranks)
-        self._quiet_s = quiet_s
+        self._without_step_s = without_step_s
         # The limit is recomputed only after a step, so that it does not decay during a stall.
         # All ranks share the limit, but a step resets only that rank's time without a step.
         if has_stepped:
             self._limit_s = self._learned_limit_s(now)
-        # Telling whether ranks are busy takes several looks, so `judge` starts at half the limit.
-        if max(quiet_s.values(), default=0.0) < self.limit_s / 2:
+        # Telling whether ranks are busy takes several polls, so `judge` starts at half the limit.
+        if max(without_step_s.values(), default=0.0) < self.limit_s / 2:
             self._sights = {}
-            self._still_s = 0.0
+            self._all_idle_s = 0.0
             return False
-        self._still_s = 0.0 if has_stepped else self._still_s + passed_s
+        self._all_idle_s = 0.0 if has_stepped else self._all_idle_s + elapsed_s
         return True
 
     def _learn(self, before: Stepped, after: Stepped) -> None:
-        """Learn from the time between a rank's last step at one look, and its last at the next.
+        """Learn from the time between a rank's last step at one poll, and its last at the next.
 
         Several steps may lie in that time, so it is an upper bound for each pause between them.
         """
         pause_s = after.at - before.at
         if before.steps < WARM_UP:
-            self._warm_up_s = max(self._warm_up_s, pause_s)
+            self._longest_in_warm_up_s = max(self._longest_in_warm_up_s, pause_s)
         elif pause_s >= faded(self._peak_s, after.at - self._peak_at):
             self._peak_s = pause_s
             self._peak_at = after.at
@@ -142,29 +139,35 @@ class StallJudge:
         longest_s = faded(self._peak_s, now - self._peak_at)
         if self._is_learned:
             return max(policy.floor_s, policy.safety_factor * longest_s)
-        return max(CAUTION * policy.floor_s, policy.safety_factor * max(longest_s, self._warm_up_s))
+        return max(
+            CAUTION_FACTOR * policy.floor_s,
+            policy.safety_factor * max(longest_s, self._longest_in_warm_up_s),
+        )
 
     def judge(self, sights: Mapping[str, Sight]) -> Stall | None:
         """Record the ranks' current stacks and I/O. Return a Stall if a rank is past the limit."""
-        if any(_has_moved(self._sights.get(name), sight) for name, sight in sights.items()):
-            self._still_s = 0.0
+        if any(_was_busy(self._sights.get(name), sight) for name, sight in sights.items()):
+            self._all_idle_s = 0.0
         self._sights = sights
-        late = [name for name in sights if self._quiet_s.get(name, 0.0) >= self.limit_s]
+        late = [name for name in sights if self._without_step_s.get(name, 0.0) >= self.limit_s]
         if not late:
             return None
-        for_s = max(self._quiet_s[name] for name in late)
+        for_s = max(self._without_step_s[name] for name in late)
         # The stall is reported as busy if any rank was busy within the last third of the limit.
-        is_busy = self._still_s < self.limit_s / 3
+        is_busy = self._all_idle_s < self.limit_s / 3
         # Ranks that wait for each other make their last steps a moment apart. So the report also
         # covers those that are only past half the limit.
-        quiet = {name: sights[name] for name in sights if self._quiet_s[name] >= self.limit_s / 2}
-        places = _places(quiet)
-        self.suspect = places[0].ranks[0]
+        stalled = {
+            name: sights[name] for name in sights if self._without_step_s[name] >= self.limit_s / 2
+        }
+        places = _places(stalled)
+        likeliest = places[0]
+        self.suspect = likeliest.ranks[0]
         return Stall(
             for_s=for_s,
             where=_described(places, is_busy=is_busy),
-            line="" if places[0].waits else places[0].line or "unknown",
-            ranks=len(places[0].ranks),
+            line="" if likeliest.waits else (likeliest.line or "unknown"),
+            ranks=len(likeliest.ranks),
             is_busy=is_busy,
             is_overdue=self._is_overdue(for_s),
             stacks=_main_stacks(sights, first=self.suspect),
@@ -178,11 +181,11 @@ class StallJudge:
         policy = self._policy
         if policy.timeout_s is not None:
             return for_s >= policy.timeout_s
-        has_stood = self._is_learned and self._still_s >= CAUTION * policy.floor_s
-        return has_stood or for_s >= OVERDUE_BUSY_S
+        is_idle_too_long = self._is_learned and self._all_idle_s >= CAUTION_FACTOR * policy.floor_s
+        return is_idle_too_long or for_s >= OVERDUE_BUSY_S
 
 
-def _has_moved(before: Sight | None, after: Sight) -> bool:
+def _was_busy(before: Sight | None, after: Sight) -> bool:
     if before is None:
         return False
     if after.io_bytes - before.io_bytes >= BUSY_BYTES:
@@ -213,7 +216,7 @@ def _places(sights: Mapping[str, Sight]) -> list[_Place]:
     """
     ranks_at: dict[tuple[str, bool], list[str]] = collections.defaultdict(list)
     for name, sight in sights.items():
-        frames = [(file, line) for file, line, _ in main_thread(sight.stacks)]
+        frames = [(frame.file, frame.line) for frame in main_thread(sight.stacks)]
         # A script that is installed as a package has no line outside of the libraries.
         line = own_line(frames) or (":".join(frames[0]) if frames else "")
         ranks_at[line, bool(waits_for_others(sight.stacks))].append(name)
@@ -223,7 +226,7 @@ def _places(sights: Mapping[str, Sight]) -> list[_Place]:
 
 def _described(places: Sequence[_Place], *, is_busy: bool) -> str:
     clauses = []
-    for place in places[:NAMED_MAX]:
+    for place in places[:LISTED_MAX]:
         if not place.line:
             one, several = "shows no stacks", "show no stacks"
         elif place.waits:
@@ -241,22 +244,23 @@ def _described(places: Sequence[_Place], *, is_busy: bool) -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    return ", ".join(names[:NAMED_MAX]) + more
+    more = f" and {len(names) - LISTED_MAX} more" if len(names) > LISTED_MAX else ""
+    return ", ".join(names[:LISTED_MAX]) + more
 
 
 def _main_stacks(sights: Mapping[str, Sight], first: str) -> str:
     """Return the stack of each rank's main thread. Equal ones are shown once."""
     ranks_with: dict[str, list[str]] = collections.defaultdict(list)
+    # False sorts before True, so the rank `first` leads.
     for name in sorted(sights, key=lambda name: name != first):
         frames = itertools.takewhile(
-            lambda it: it[0] != _LAUNCHER, main_thread(sights[name].stacks)
+            lambda frame: frame.file != _LAUNCHER, main_thread(sights[name].stacks)
         )
         text = "".join(f'  File "{file}", line {line} in {call}\n' for file, line, call in frames)
         ranks_with[text or "  none: its process is stopped, or waits in the kernel\n"].append(name)
-    share = STACKS_CHARS_MAX // len(ranks_with)
+    chars_per_stack = STACKS_CHARS_MAX // len(ranks_with)
     return "".join(
-        f"stack of {', '.join(names)} (most recent call first):\n{_cut(text, share)}"
+        f"stack of {', '.join(names)} (most recent call first):\n{_cut(text, chars_per_stack)}"
         for text, names in ranks_with.items()
     )
 

@@ -10,6 +10,7 @@ import msgspec
 # A process that has committed this many steps has made progress.
 STEPS_OF_PROGRESS = 10
 AUTOMATIC_PAUSE_MAX_S = 1800.0
+FAILURES_WITHOUT_PAUSE = 1
 # A pause doubles at most this often, so that the power cannot overflow.
 DOUBLINGS_MAX = 30
 
@@ -36,13 +37,15 @@ class BudgetPolicy:
     def allows_restarts(self) -> bool:
         return self.is_automatic or self.max_restarts > 0
 
+    def gives_up_after(self, starts_without_progress: int) -> bool:
+        return 0 < self.no_progress_max <= starts_without_progress
+
 
 class Exhausted(msgspec.Struct, frozen=True):
     """The answer of a budget that grants no further restart."""
 
     why: str
-    # True if restarts were allowed and did not help. False if none were allowed.
-    was_given: bool
+    were_restarts_allowed: bool
 
 
 class RestartBudget:
@@ -64,20 +67,18 @@ class RestartBudget:
 
     def __init__(self, policy: BudgetPolicy) -> None:
         self._policy = policy
-        # The number of restarts of each group.
         self._restarts: dict[str, int] = {}
         # How many of each group's restarts came before the last progress, and no longer count.
-        self._forgiven: dict[str, int] = {}
-        # The highest step that each group has reached in any of its starts.
-        self._furthest: dict[str, int] = {}
-        # For each group, the number of starts in a row that did not pass its `_furthest` step.
-        self._starts_in_vain: dict[str, int] = {}
+        self._forgiven_restarts: dict[str, int] = {}
+        self._furthest_step: dict[str, int] = {}
+        # For each group, the number of starts in a row that did not pass its furthest step.
+        self._futile_starts: dict[str, int] = {}
         # For each group that has made no step yet, the exception that ended its last start.
-        self._raised: dict[str, str] = {}
+        self._last_exception: dict[str, str] = {}
         # This many starts in a row, of any group, have failed quickly.
         self._quick_failures = 0
 
-    def agreed(self, group: str, restarts: int) -> None:
+    def adopt_count(self, group: str, restarts: int) -> None:
         """Adopt the count of restarts that the nodes of a new rendezvous round have agreed on."""
         self._restarts[group] = max(restarts, self.restarts(group))
 
@@ -87,7 +88,9 @@ class RestartBudget:
     @property
     def used(self) -> int:
         """How many restarts all groups together have had since the last progress."""
-        return sum(count - self._forgiven.get(group, 0) for group, count in self._restarts.items())
+        return sum(
+            count - self._forgiven_restarts.get(group, 0) for group, count in self._restarts.items()
+        )
 
     def ask(
         self, group: str, ran_s: float, steps: int, reached: int = 0, raised: str = ""
@@ -103,13 +106,15 @@ class RestartBudget:
         if given_up is not None:
             return given_up
         if ran_s >= policy.progress_s or steps >= STEPS_OF_PROGRESS:
-            self._forgiven = dict(self._restarts)
+            self._forgiven_restarts = dict(self._restarts)
             self._quick_failures = 0
         if policy.max_restarts <= 0:
-            return Exhausted("no restarts (--max-restarts auto brings it back)", was_given=False)
+            return Exhausted(
+                "no restarts (--max-restarts auto brings it back)", were_restarts_allowed=False
+            )
         if self.used >= policy.max_restarts:
             why = f"{self.used} of {policy.max_restarts} restarts are used up"
-            return Exhausted(why, was_given=True)
+            return Exhausted(why, were_restarts_allowed=True)
         if ran_s < policy.quick_s:
             self._quick_failures += 1
         else:
@@ -119,9 +124,9 @@ class RestartBudget:
 
     def forgive(self, group: str) -> None:
         """Reset the whole budget, since an operator has restarted this group."""
-        self._forgiven = dict(self._restarts)
+        self._forgiven_restarts = dict(self._restarts)
         self._quick_failures = 0
-        self._starts_in_vain.pop(group, None)
+        self._futile_starts.pop(group, None)
 
     def job_goes_on(self) -> None:
         """Note that other groups have trained on after a failure. A fixed budget ignores this."""
@@ -133,28 +138,29 @@ class RestartBudget:
 
     def _check_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
         """Count a start that got no further, and give the group up after too many in a row."""
-        furthest = self._furthest.get(group, 0)
-        if reached > furthest:
-            self._furthest[group] = reached
-            self._starts_in_vain[group] = 0
+        furthest_step = self._furthest_step.get(group, 0)
+        if reached > furthest_step:
+            self._furthest_step[group] = reached
+            self._futile_starts[group] = 0
             return None
-        if furthest == 0:
-            if raised != self._raised.get(group, ""):
-                self._raised[group] = raised
-                self._starts_in_vain[group] = 0
+        if furthest_step == 0:
+            if raised != self._last_exception.get(group, ""):
+                self._last_exception[group] = raised
+                self._futile_starts[group] = 0
             if not raised:
                 return None
-        in_vain = self._starts_in_vain.get(group, 0) + 1
-        self._starts_in_vain[group] = in_vain
-        if not 0 < self._policy.no_progress_max <= in_vain:
+        futile_starts = self._futile_starts.get(group, 0) + 1
+        self._futile_starts[group] = futile_starts
+        if not self._policy.gives_up_after(futile_starts):
             return None
-        if furthest:
+        if furthest_step:
             how = (
-                f"ended without passing step {furthest}: the batch there, or this node, is suspect"
+                f"ended without passing step {furthest_step}: the batch there, or this node, is "
+                "suspect"
             )
         else:
             how = "raised this before the first step"
-        return Exhausted(f"{in_vain} starts in a row {how}", was_given=True)
+        return Exhausted(f"{futile_starts} starts in a row {how}", were_restarts_allowed=True)
 
 
 @dataclasses.dataclass
@@ -164,9 +170,9 @@ class _Failures:
     # The last step that the group has committed, in the latest start that committed any.
     reached: int = 0
     # This many starts in a row made too few steps to count as progress. The pause grows with them.
-    short: int = 0
+    short_starts: int = 0
     # The number of starts in a row after which the job had made no progress.
-    in_vain: int = 0
+    futile_starts: int = 0
     # The latest start has committed a step.
     has_made_steps: bool = False
 
@@ -194,21 +200,23 @@ class AutomaticBudget(RestartBudget):
         failures = self._failures.setdefault(group, _Failures())
         # A script without a Manager counts no steps, so only its running time shows progress.
         has_run_long = ran_s >= policy.progress_s
-        is_further = reached > failures.reached if steps else has_run_long
-        failures.in_vain = 0 if is_further else failures.in_vain + 1
+        is_further = (reached > failures.reached) if steps else has_run_long
+        failures.futile_starts = 0 if is_further else failures.futile_starts + 1
         failures.has_made_steps = steps > 0
         failures.reached = reached or failures.reached
-        if 0 < policy.no_progress_max <= failures.in_vain:
+        if policy.gives_up_after(failures.futile_starts):
             step = failures.reached
             how = f"without passing step {step}" if step else "before the first step"
-            return Exhausted(f"{failures.in_vain} starts in a row ended {how}", was_given=True)
+            return Exhausted(
+                f"{failures.futile_starts} starts in a row ended {how}", were_restarts_allowed=True
+            )
         if has_run_long or steps >= STEPS_OF_PROGRESS:
             # This failure is the first of a new series, so the restart has no pause.
-            failures.short = 1
+            failures.short_starts = 1
         else:
-            failures.short += 1
+            failures.short_starts += 1
         self._restarts[group] = self.restarts(group) + 1
-        return _pause(failures.short, policy.pause_s, AUTOMATIC_PAUSE_MAX_S)
+        return _pause(failures.short_starts, policy.pause_s, AUTOMATIC_PAUSE_MAX_S)
 
     def forgive(self, group: str) -> None:
         self._failures.pop(group, None)
@@ -217,7 +225,7 @@ class AutomaticBudget(RestartBudget):
         """Forgive the groups that fail before their first step, since the job makes progress."""
         for failures in self._failures.values():
             if not failures.has_made_steps:
-                failures.in_vain = 0
+                failures.futile_starts = 0
 
     def describe(self, group: str) -> str:
         return f"restart {self.restarts(group)}"
@@ -228,8 +236,8 @@ def make_budget(policy: BudgetPolicy) -> RestartBudget:
 
 
 def _pause(failures: int, first_s: float, longest_s: float) -> float:
-    """Return the pause after this many quick failures in a row. The first one costs no pause."""
-    if failures < 2:
+    """Return the pause after this many quick failures in a row."""
+    if failures <= FAILURES_WITHOUT_PAUSE:
         return 0.0
-    doublings = min(failures - 2, DOUBLINGS_MAX)
+    doublings = min(failures - FAILURES_WITHOUT_PAUSE - 1, DOUBLINGS_MAX)
     return min(longest_s, first_s * 2.0**doublings)

@@ -106,13 +106,13 @@ class Calls:
         self._stages = dict.fromkeys(range(terms.size), _Stage.AWAY)
         self._calls_begun = 0
         # The first failure in the current call, and the rank on which it happened.
-        self._why = ""
+        self._first_failure = ""
         self._culprit = NO_RANK
-        self._join_until: float | None = now + terms.join_timeout_s
-        self._end_until: float | None = None
+        self._join_deadline: float | None = now + terms.join_timeout_s
+        self._end_deadline: float | None = None
 
     def next_deadline(self) -> float | None:
-        deadlines = (self._join_until, self._end_until)
+        deadlines = (self._join_deadline, self._end_deadline)
         return min((at for at in deadlines if at is not None), default=None)
 
     def receive(self, rank: int, message: FromRank, now: float) -> list[Send]:
@@ -120,9 +120,9 @@ class Calls:
             case Ready():
                 # A lost rank that returns ends the current call, so that the next one includes it.
                 was_lost = rank not in self._stages
-                out = self._end_call(rank, "it is back", now) if was_lost else []
+                sends = self._end_call(rank, "it is back", now) if was_lost else []
                 self._stages[rank] = _Stage.READY
-                return out + self._begin_if_all_ready(now)
+                return sends + self._begin_if_all_ready(now)
             case Failed(why):
                 self._stages[rank] = _Stage.FAILED
                 return self._end_call(rank, why[:WHY_CHARS_MAX], now)
@@ -136,42 +136,42 @@ class Calls:
     def lose(self, rank: int, now: float) -> list[Send]:
         """Go on without a rank whose connection has closed."""
         stage = self._stages.pop(rank, None)
-        out: list[Send] = []
+        sends: list[Send] = []
         if stage in (_Stage.RUNNING, _Stage.ENDING):
             # The rank's death breaks the others' collectives, and their Failed may arrive before
             # its connection closes. The death is the true cause, so it replaces the recorded one.
-            self._why = ""
-            out += self._end_call(rank, "its process ended", now)
-        return out + self._begin_if_all_ready(now)
+            self._first_failure = ""
+            sends += self._end_call(rank, "its process ended", now)
+        return sends + self._begin_if_all_ready(now)
 
     def late(self, now: float) -> list[int]:
         """Return the ranks that did not leave their function in time, for the caller to drop."""
-        if self._end_until is None or now < self._end_until:
+        if self._end_deadline is None or now < self._end_deadline:
             return []
-        self._end_until = None
+        self._end_deadline = None
         late = self._ranks_in(_Stage.ENDING, _Stage.FAILED)
         self._set_stage(late, _Stage.FAILED)
         return late
 
     def tick(self, now: float) -> list[Send]:
         """Give up if the ranks that a call needs have not come in time."""
-        if self._join_until is None or now < self._join_until:
+        if self._join_deadline is None or now < self._join_deadline:
             return []
-        self._join_until = None
+        self._join_deadline = None
         missing = self._ranks_in(_Stage.AWAY)
         lacking = self._terms.min_ranks - len(self._stages)
         who = f"ranks {missing}" if missing else f"{lacking} more ranks"
         why = f"{who} did not come within {self._terms.join_timeout_s:g} s"
-        if self._why:
-            why += f"; before, rank {self._culprit}: {self._why}"
+        if self._first_failure:
+            why += f"; before, rank {self._culprit}: {self._first_failure}"
         return [(rank, Over(why)) for rank in self._ranks_in(_Stage.READY)]
 
     def _end_call(self, culprit: int, why: str, now: float) -> list[Send]:
-        if not self._why:
-            self._why = why
+        if not self._first_failure:
+            self._first_failure = why
             self._culprit = culprit
-        if self._end_until is None:
-            self._end_until = now + self._terms.end_timeout_s
+        if self._end_deadline is None:
+            self._end_deadline = now + self._terms.end_timeout_s
         others = self._ranks_in(_Stage.RUNNING, _Stage.FINISHED)
         self._set_stage(others, _Stage.ENDING)
         return [(other, End(f"rank {culprit}: {why}")) for other in others]
@@ -181,14 +181,14 @@ class Calls:
         # `_stages` has every rank that is not lost, including those that have not yet connected.
         if not ready or len(ready) < len(self._stages):
             return []
-        self._end_until = None
+        self._end_deadline = None
         if len(ready) < self._terms.min_ranks:
-            self._join_until = self._join_until or now + self._terms.join_timeout_s
+            self._join_deadline = self._join_deadline or now + self._terms.join_timeout_s
             return []
-        begin = Begin(self._calls_begun, tuple(ready), self._why, self._culprit)
+        begin = Begin(self._calls_begun, tuple(ready), self._first_failure, self._culprit)
         self._calls_begun += 1
-        self._join_until = None
-        self._why = ""
+        self._join_deadline = None
+        self._first_failure = ""
         self._culprit = NO_RANK
         self._set_stage(ready, _Stage.RUNNING)
         return [(rank, begin) for rank in ready]

@@ -21,7 +21,7 @@ CODE_CONFIGURATION = 90
 CODE_DRAINED = 92
 CODE_DO_NOT_RESTART = 93
 # A worker that exits with one of these codes says that it would fail again.
-NEVER_AGAIN = (CODE_CONFIGURATION, CODE_DO_NOT_RESTART)
+NO_RESTART_CODES = (CODE_CONFIGURATION, CODE_DO_NOT_RESTART)
 
 
 # ---- events: what the machine hears
@@ -124,13 +124,13 @@ class LinkChanged(msgspec.Struct, frozen=True):
     is_open: bool
 
 
-class DrainAsked(msgspec.Struct, frozen=True):
+class DrainRequested(msgspec.Struct, frozen=True):
     """This node is asked to end, by a signal for example. A second request kills the workers."""
 
     why: str
 
 
-class RestartAsked(msgspec.Struct, frozen=True):
+class RestartRequested(msgspec.Struct, frozen=True):
     """The operator wants the group's workers started again, also if the group was given up."""
 
     group: str
@@ -139,15 +139,15 @@ class RestartAsked(msgspec.Struct, frozen=True):
     within_s: float | None = None
 
 
-class EndAsked(msgspec.Struct, frozen=True):
+class EndRequested(msgspec.Struct, frozen=True):
     """The operator wants the group ended, and not started again."""
 
     group: str
     why: str
-    # This is as in RestartAsked.
+    # This is as in RestartRequested.
     within_s: float | None = None
-    # The workers are about to leave at a step boundary, and get no signal.
-    is_by_themselves: bool = False
+    # The workers are about to leave at a step boundary, so they get no signal.
+    workers_leave_unsignalled: bool = False
 
 
 class JobGoesOn(msgspec.Struct, frozen=True):
@@ -158,9 +158,9 @@ class JobFinished(msgspec.Struct, frozen=True):
     """A group has completed the training. A group that pauses before a restart may end now."""
 
 
-_OfRendezvous = Joined | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged
-GroupEvent = _OfRendezvous | WorkerGone | RestartAsked | EndAsked
-RestartEvent = GroupEvent | DrainAsked | JobGoesOn | JobFinished
+_RendezvousEvent = Joined | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged
+GroupEvent = _RendezvousEvent | WorkerGone | RestartRequested | EndRequested
+RestartEvent = GroupEvent | DrainRequested | JobGoesOn | JobFinished
 
 
 # ---- actions: what the machine wants done
@@ -204,7 +204,7 @@ class StopWorkers(msgspec.Struct, frozen=True):
     how: Stop
 
 
-class TellHealth(msgspec.Struct, frozen=True):
+class ReportHealth(msgspec.Struct, frozen=True):
     """Report this node's health in its rendezvous round to the lighthouse."""
 
     group: str
@@ -236,7 +236,7 @@ class Exit(msgspec.Struct, frozen=True):
     code: int
 
 
-class TellFailure(msgspec.Struct, frozen=True):
+class ReportFailure(msgspec.Struct, frozen=True):
     """Have every node of the job log that this group's workers have failed on this node."""
 
     group: str
@@ -255,8 +255,8 @@ class Report(msgspec.Struct, frozen=True):
 
     event: str
     fields: dict[str, object]
-    # Another node has already reported the cause, so the line is only for debugging.
-    is_told_by_others: bool = False
+    # Another node has already logged the cause.
+    is_debug_only: bool = False
 
 
 RestartAction = (
@@ -264,11 +264,11 @@ RestartAction = (
     | ReviveGroup
     | StartWorkers
     | StopWorkers
-    | TellHealth
+    | ReportHealth
     | CloseGroup
     | GroupEnded
     | Exit
-    | TellFailure
+    | ReportFailure
     | Report
 )
 

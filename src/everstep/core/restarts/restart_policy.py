@@ -20,7 +20,7 @@ Two kinds of failure are never followed by a restart:
 
 - A failure that would recur, such as a missing module, ends the job. This holds only while
   no start of the group has committed a step.
-- A worker that exits with a code of NEVER_AGAIN ends its group on all nodes.
+- A worker that exits with a code of NO_RESTART_CODES ends its group on all nodes.
 
 A node that gives up a group closes the group's rendezvous with an exit code. The group's other
 nodes then end with the same code.
@@ -38,11 +38,11 @@ from everstep.core.restarts.restart_events import (
     CODE_DRAINED,
     CODE_FAILED,
     CODE_OK,
-    NEVER_AGAIN,
+    NO_RESTART_CODES,
     Closed,
     CloseGroup,
-    DrainAsked,
-    EndAsked,
+    DrainRequested,
+    EndRequested,
     Exit,
     GroupEnded,
     GroupEvent,
@@ -54,28 +54,28 @@ from everstep.core.restarts.restart_events import (
     LinkChanged,
     NodesWait,
     Report,
+    ReportFailure,
+    ReportHealth,
     RestartAction,
-    RestartAsked,
     RestartEvent,
+    RestartRequested,
     ReviveGroup,
     RoundOver,
     StartWorkers,
     Stop,
     StopWorkers,
-    TellFailure,
-    TellHealth,
     WorkerGone,
     closing_reason,
 )
 from everstep.core.types import LocalProtocolError
 
-_ASKED_TO_LEAVE = "workers are asked to leave; a second signal kills them"
-_KILLED = "workers are killed"
-_ABANDONED = (
+_FIRST_DRAIN_TEXT = "workers are asked to leave; a second signal kills them"
+_SECOND_DRAIN_TEXT = "workers are killed"
+_ABANDONED_TEXT = (
     "workers did not end after SIGKILL: what they hold cannot be had again without a restart of "
     "the host"
 )
-_FAILED_ALONE = "its workers failed, and there is no lighthouse to ask"
+_NO_LIGHTHOUSE_TEXT = "its workers failed, and there is no lighthouse to ask"
 
 
 class RestartPolicyName(str, enum.Enum):
@@ -114,9 +114,9 @@ class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
     # If this is set, it replaces `shutdown_timeout_s` when the node is drained.
     drain_timeout_s: float | None = None
     # Workers that still live this long after Stop.KILL are given up, and their group with them.
-    abandon_s: float = 30.0
+    abandon_after_s: float = 30.0
     # Once a group's workers are gone, it ends if the lighthouse has been unreachable for this long.
-    alone_s: float = 60.0
+    lighthouse_timeout_s: float = 60.0
 
 
 class _Outcome(msgspec.Struct, frozen=True):
@@ -142,7 +142,7 @@ class _Group(msgspec.Struct):
     start_number: int = 0
     started_at: float = 0.0
     nodes_in_round: int = 1
-    # The keys are the local ranks of the workers that still run.
+    # The local ranks of the workers that still run. The dict is used as a set.
     alive: dict[int, None] = {}
     # This many workers have failed before they were told to end.
     failures: int = 0
@@ -155,7 +155,7 @@ class _Group(msgspec.Struct):
 
     # The number of the first start that has trained, or 0. A start has trained if it has committed
     # a step or, if its script counts no steps, has run for at least the budget's `quick_s`.
-    first_trained_in: int = 0
+    first_trained_start: int = 0
     # This is the cause of the last failure that MIN_HEALTHY has let pass without a restart.
     tolerated_failure: str = ""
 
@@ -181,7 +181,8 @@ class _Group(msgspec.Struct):
     @property
     def has_never_trained(self) -> bool:
         """Whether the latest start has committed no step, and no earlier start has trained."""
-        return self.steps == 0 and self.first_trained_in in (0, self.start_number)
+        has_trained_earlier = self.first_trained_start not in (0, self.start_number)
+        return self.steps == 0 and not has_trained_earlier
 
     @property
     def code(self) -> int | None:
@@ -200,19 +201,19 @@ class RestartMachine:
         self._groups = {name: _Group(name) for name in config.groups}
         self._is_draining = False
         self._has_exited = False
-        # The training is complete, so a group in PAUSING ends instead of starting again.
+        # Once the training is complete, a group in PAUSING ends instead of starting again.
         self._ends_paused_groups = False
 
     def start(self, now: float) -> list[RestartAction]:
         del now
-        return [JoinNext(name, 0) for name in self._groups]
+        return [JoinNext(name, restarts=0) for name in self._groups]
 
     def receive(self, event: RestartEvent, now: float) -> list[RestartAction]:
         if self._has_exited:
             return []
-        out: list[RestartAction] = []
-        if isinstance(event, DrainAsked):
-            out += self._drain(event.why, now)
+        actions: list[RestartAction] = []
+        if isinstance(event, DrainRequested):
+            actions += self._drain(event.why, now)
         elif isinstance(event, JobGoesOn):
             self._budget.job_goes_on()
         elif isinstance(event, JobFinished):
@@ -220,8 +221,8 @@ class RestartMachine:
             self._ends_paused_groups = self._config.budget.is_automatic
         elif event.group in self._groups:
             # Events may still come for a group that this node has moved away from.
-            out += self._on_group_event(self._groups[event.group], event, now)
-        return out + self.tick(now)
+            actions += self._on_group_event(self._groups[event.group], event, now)
+        return actions + self.tick(now)
 
     def move(self, old: str, new: str) -> list[RestartAction]:
         """Move this node from group `old`, where it gets into no round, to group `new`."""
@@ -229,17 +230,17 @@ class RestartMachine:
             return []
         groups = [_Group(new) if group.name == old else group for group in self._groups.values()]
         self._groups = {group.name: group for group in groups}
-        return [JoinNext(new, 0)]
+        return [JoinNext(new, restarts=0)]
 
     def tick(self, now: float) -> list[RestartAction]:
-        out: list[RestartAction] = []
+        actions: list[RestartAction] = []
         for group in self._groups.values():
-            out += self._tick_group(group, now)
+            actions += self._tick_group(group, now)
         have_all_ended = all(group.stage is GroupStage.ENDED for group in self._groups.values())
         if have_all_ended and not self._has_exited:
             self._has_exited = True
-            out.append(Exit(self._exit_code()))
-        return out
+            actions.append(Exit(self._exit_code()))
+        return actions
 
     def next_deadline(self) -> float | None:
         deadlines = [self._deadline(group) for group in self._groups.values()]
@@ -255,9 +256,10 @@ class RestartMachine:
     def _exit_code(self) -> int:
         """Return the node's exit code. A failure of one group wins over the drain of another."""
         codes = [group.code or CODE_OK for group in self._groups.values()]
-        failed = [code for code in codes if code not in (CODE_OK, CODE_DRAINED)]
-        # Without a failure, `max` picks CODE_DRAINED over CODE_OK.
-        return failed[0] if failed else max(codes)
+        for code in codes:
+            if code not in (CODE_OK, CODE_DRAINED):
+                return code
+        return CODE_DRAINED if CODE_DRAINED in codes else CODE_OK
 
     # ---- events
 
@@ -280,16 +282,16 @@ class RestartMachine:
                     return self._end(group, _Outcome(code, why))
             case LinkChanged(_, is_open):
                 group.link_lost_at = None if is_open else now
-            case RestartAsked():
-                return self._on_restart_asked(group, event, now)
-            case EndAsked():
-                return self._on_end_asked(group, event, now)
+            case RestartRequested():
+                return self._on_restart_requested(group, event, now)
+            case EndRequested():
+                return self._on_end_requested(group, event, now)
         return []
 
     def _on_joined(self, group: _Group, joined: Joined, now: float) -> list[RestartAction]:
         if group.stage is not GroupStage.JOINING:
             return []
-        self._budget.agreed(group.name, joined.restarts)
+        self._budget.adopt_count(group.name, joined.restarts)
         group.stage = GroupStage.RUNNING
         group.start_number += 1
         group.started_at = now
@@ -309,7 +311,9 @@ class RestartMachine:
             # MIN_HEALTHY has put off the restart after a failure until now.
             return self._ask_budget(group, group.tolerated_failure or over.why, now)
         if group.is_in_round:
-            return self._restart_for_free(group, over.why, now, is_told=over.is_asked_for)
+            return self._restart_for_free(
+                group, over.why, now, is_logged_elsewhere=over.is_asked_for
+            )
         # The group has ended, or is on its way to its end or to the next rendezvous round.
         return []
 
@@ -321,11 +325,11 @@ class RestartMachine:
         match group.stage:
             case GroupStage.STOPPING:
                 # A worker's wish not to be started again wins over a restart and over a drain.
-                if gone.code in NEVER_AGAIN and group.code in (None, CODE_DRAINED):
+                if gone.code in NO_RESTART_CODES and group.code in (None, CODE_DRAINED):
                     assert gone.code is not None
                     group.outcome = _Outcome(gone.code, gone.cause)
                 if not group.alive:
-                    return self._after_workers(group, now)
+                    return self._on_all_workers_gone(group, now)
             case GroupStage.RUNNING if gone.is_clean:
                 return self._on_clean_exit(group)
             case GroupStage.RUNNING:
@@ -337,10 +341,10 @@ class RestartMachine:
         group.reached = max(group.reached, gone.reached)
         group.has_departed |= gone.has_departed
         has_run_long = now - group.started_at >= self._config.budget.quick_s
-        # `steps` is None if the script has no es.Manager, and so counts no steps.
+        # A script without an es.Manager counts no steps.
         has_trained = has_run_long if gone.steps is None else gone.steps > 0
-        if has_trained and not group.first_trained_in:
-            group.first_trained_in = group.start_number
+        if has_trained and not group.first_trained_start:
+            group.first_trained_start = group.start_number
 
     def _on_clean_exit(self, group: _Group) -> list[RestartAction]:
         if group.alive or group.failures:
@@ -355,12 +359,12 @@ class RestartMachine:
             close = CloseGroup(group.name, "its only node has finished")
             return [close, *self._end(group, _SUCCESS)]
         group.stage = GroupStage.FINISHED
-        return [TellHealth(group.name, NodeHealth.FINISHED)]
+        return [ReportHealth(group.name, NodeHealth.FINISHED)]
 
     def _on_failure(self, group: _Group, gone: WorkerGone, now: float) -> list[RestartAction]:
         group.failures += 1
         why = gone.cause
-        if gone.code in NEVER_AGAIN:
+        if gone.code in NO_RESTART_CODES:
             assert gone.code is not None
             return self._give_up(group, gone.code, why, "it asks not to be started again", now)
         if gone.would_fail_again and group.has_never_trained:
@@ -369,16 +373,17 @@ class RestartMachine:
             return self._give_up(group, code, why, then, now, ends_job=True)
         if self._config.policy is RestartPolicyName.MIN_HEALTHY and not group.is_closed:
             group.tolerated_failure = why
-            if group.failures > 1:
+            is_reported_already = group.failures > 1
+            if is_reported_already:
                 return []
             return [
-                TellFailure(group.name, why, "no restart while enough nodes are healthy"),
-                TellHealth(group.name, NodeHealth.UNHEALTHY),
+                ReportFailure(group.name, why, "no restart while enough nodes are healthy"),
+                ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
         # The budget gives up a group that keeps raising the same exception before its first step. A
         # script without an es.Manager never reports a step, so its exceptions must not be counted.
-        # The group's name is "" only in a job without replica groups.
-        counts_steps = bool(group.name) or gone.steps is not None
+        is_replica_group = group.name != ""
+        counts_steps = is_replica_group or gone.steps is not None
         return self._ask_budget(group, why, now, gone.raised if counts_steps else "")
 
     def _on_closed(self, group: _Group, closed: Closed, now: float) -> list[RestartAction]:
@@ -404,62 +409,66 @@ class RestartMachine:
 
     def _drain(self, why: str, now: float) -> list[RestartAction]:
         """End all groups of this node. A second request kills the workers that still run."""
-        how = _KILLED if self._is_draining else _ASKED_TO_LEAVE
-        out: list[RestartAction] = [Report(f"{why}: {how}", {})]
+        how = _SECOND_DRAIN_TEXT if self._is_draining else _FIRST_DRAIN_TEXT
+        actions: list[RestartAction] = [Report(f"{why}: {how}", {})]
         for group in self._groups.values():
             match group.stage:
                 case GroupStage.RUNNING:
-                    out += self._stop_for_good(group, _Outcome(CODE_DRAINED, why), now)
+                    actions += self._stop_for_good(group, _Outcome(CODE_DRAINED, why), now)
                 case GroupStage.STOPPING:
                     if group.outcome is None:
                         group.outcome = _Outcome(CODE_DRAINED, group.tolerated_failure)
                     if self._is_draining:
-                        out += self._kill(group, now)
+                        actions += self._kill(group, now)
                 case GroupStage.FINISHED:
-                    out += self._end(group, _SUCCESS)
+                    actions += self._end(group, _SUCCESS)
                 case GroupStage.JOINING | GroupStage.PAUSING:
-                    out += self._end(group, _Outcome(CODE_DRAINED, why))
+                    actions += self._end(group, _Outcome(CODE_DRAINED, why))
         self._is_draining = True
-        return out
+        return actions
 
     # ---- the operator's orders
 
-    def _on_restart_asked(
-        self, group: _Group, asked: RestartAsked, now: float
+    def _on_restart_requested(
+        self, group: _Group, request: RestartRequested, now: float
     ) -> list[RestartAction]:
         is_ending = group.stage is GroupStage.STOPPING and group.outcome is not None
         if self._is_draining or group.is_last_start or is_ending:
             return []
         self._budget.forgive(group.name)
         group.pause_until = 0.0
-        out: list[RestartAction] = [Report(asked.why, {"group": group.name})]
+        actions: list[RestartAction] = [Report(request.why, {"group": group.name})]
         if group.stage is GroupStage.ENDED:
             self._groups[group.name] = _Group(group.name, start_number=group.start_number)
             next_round = JoinNext(group.name, self._budget.restarts(group.name))
-            return [*out, ReviveGroup(group.name), next_round]
+            return [*actions, ReviveGroup(group.name), next_round]
         if group.is_in_round:
-            out += self._restart(group, now)
-        self._limit_stop(group, asked.within_s, now)
-        return out
+            actions += self._restart(group, now)
+        self._set_kill_deadline(group, request.within_s, now)
+        return actions
 
-    def _on_end_asked(self, group: _Group, asked: EndAsked, now: float) -> list[RestartAction]:
+    def _on_end_requested(
+        self, group: _Group, request: EndRequested, now: float
+    ) -> list[RestartAction]:
         if group.stage is GroupStage.ENDED:
             return []
         was_stopping = group.stage is GroupStage.STOPPING
-        if asked.is_by_themselves and (group.is_in_round or was_stopping):
+        if request.workers_leave_unsignalled and (group.is_in_round or was_stopping):
             # The workers will leave at a step boundary by themselves, so they get no signal.
             group.is_last_start = True
             return []
         # A node that got its group's number from the lighthouse (launcher/automatic_groups.py)
         # receives the order to stop on two connections. Log it only once.
         is_ending = was_stopping and group.outcome is not None
-        out: list[RestartAction] = [] if is_ending else [Report(asked.why, {"group": group.name})]
-        out += self._stop_for_good(group, group.outcome or _Outcome(CODE_OK, asked.why), now)
-        if not was_stopping or asked.within_s is not None:
-            self._limit_stop(group, asked.within_s, now)
-        return out
+        actions: list[RestartAction] = (
+            [] if is_ending else [Report(request.why, {"group": group.name})]
+        )
+        actions += self._stop_for_good(group, group.outcome or _Outcome(CODE_OK, request.why), now)
+        if not was_stopping or request.within_s is not None:
+            self._set_kill_deadline(group, request.within_s, now)
+        return actions
 
-    def _limit_stop(self, group: _Group, within_s: float | None, now: float) -> None:
+    def _set_kill_deadline(self, group: _Group, within_s: float | None, now: float) -> None:
         """Set when stopping workers are killed: within `within_s`, else after `drain_timeout_s`."""
         if group.kill_at is None:
             return
@@ -482,7 +491,7 @@ class RestartMachine:
         answer = self._budget.ask(group.name, ran_s, group.steps, group.reached, raised)
         if isinstance(answer, Exhausted):
             # If no restarts were allowed, the node exits with the same code as torchrun would.
-            code = CODE_DO_NOT_RESTART if answer.was_given else CODE_FAILED
+            code = CODE_DO_NOT_RESTART if answer.were_restarts_allowed else CODE_FAILED
             return self._give_up(group, code, why, answer.why, now)
         return self._restart_after_failure(group, why, answer, now)
 
@@ -492,28 +501,28 @@ class RestartMachine:
         then = self._budget.describe(group.name)
         if pause_s >= 1:
             then += f" in {pause_s:g} s"
-        failure = TellFailure(
+        failure = ReportFailure(
             group.name, why, then, is_restarted=True, is_before_first_step=not group.steps
         )
-        out: list[RestartAction] = [failure]
+        actions: list[RestartAction] = [failure]
         for affected in self._affected_by(group):
             if affected is group or affected.is_in_round:
                 affected.pause_until = now + pause_s
-                out += self._restart(affected, now)
-        return out
+                actions += self._restart(affected, now)
+        return actions
 
     def _restart_for_free(
-        self, group: _Group, why: str, now: float, *, is_told: bool = False
+        self, group: _Group, why: str, now: float, *, is_logged_elsewhere: bool = False
     ) -> list[RestartAction]:
         """Restart the workers without asking the budget, since nothing has failed on this node."""
         fields: dict[str, object] = {"group": group.name, "why": why}
-        report = Report("all workers start again", fields, is_told_by_others=is_told)
+        report = Report("all workers start again", fields, is_debug_only=is_logged_elsewhere)
         return [report, *self._restart(group, now)]
 
     def _restart(self, group: _Group, now: float) -> list[RestartAction]:
         if group.has_workers_to_stop:
             return self._ask_to_stop(group, now)
-        return self._after_workers(group, now)
+        return self._on_all_workers_gone(group, now)
 
     def _give_up(
         self, group: _Group, code: int, why: str, then: str, now: float, *, ends_job: bool = False
@@ -521,18 +530,18 @@ class RestartMachine:
         """Tell everybody of the failure, and end the groups that it affects, on all their nodes."""
         # A nonzero code ends the whole job, unless another group has committed a step.
         ends_with = code if ends_job else 0
-        out: list[RestartAction] = [
-            TellFailure(group.name, why, then, ends_with, is_before_first_step=not group.steps)
+        actions: list[RestartAction] = [
+            ReportFailure(group.name, why, then, ends_with, is_before_first_step=not group.steps)
         ]
         outcome = _Outcome(code, f"{why}; {then}")
         for affected in self._affected_by(group):
             if affected.stage is GroupStage.ENDED:
                 continue
             if not affected.is_closed:
-                out.append(CloseGroup(affected.name, closing_reason(code, outcome.why), code))
+                actions.append(CloseGroup(affected.name, closing_reason(code, outcome.why), code))
                 affected.is_closed = True
-            out += self._stop_for_good(affected, outcome, now)
-        return out
+            actions += self._stop_for_good(affected, outcome, now)
+        return actions
 
     def _affected_by(self, failed: _Group) -> list[_Group]:
         """Return the groups of this node that start again or end together with the failed one."""
@@ -567,10 +576,10 @@ class RestartMachine:
             return []
         group.is_killed = True
         group.kill_at = None
-        group.abandon_at = now + self._config.abandon_s
+        group.abandon_at = now + self._config.abandon_after_s
         return [StopWorkers(group.name, group.start_number, Stop.KILL)]
 
-    def _after_workers(self, group: _Group, now: float) -> list[RestartAction]:
+    def _on_all_workers_gone(self, group: _Group, now: float) -> list[RestartAction]:
         """End the group, pause, or ask for the next rendezvous round, now that no worker runs."""
         group.kill_at = None
         group.abandon_at = None
@@ -598,17 +607,17 @@ class RestartMachine:
             return self._kill(group, now)
         if group.abandon_at is not None and now >= group.abandon_at:
             fields: dict[str, object] = {"group": group.name, "workers": sorted(group.alive)}
-            outcome = _Outcome(group.code or CODE_FAILED, _ABANDONED)
+            outcome = _Outcome(group.code or CODE_FAILED, _ABANDONED_TEXT)
             return [Report("workers abandoned", fields), *self._end(group, outcome)]
         if group.stage is GroupStage.PAUSING and self._ends_paused_groups:
             return self._end(group, _SUCCESS)
         if group.stage is GroupStage.PAUSING and now >= group.pause_until:
-            return self._after_workers(group, now)
-        alone_until = self._alone_until(group)
-        if alone_until is not None and now >= alone_until:
+            return self._on_all_workers_gone(group, now)
+        lighthouse_deadline = self._lighthouse_deadline(group)
+        if lighthouse_deadline is not None and now >= lighthouse_deadline:
             if group.stage is GroupStage.FINISHED:
                 return self._end(group, _SUCCESS)
-            return self._end(group, _Outcome(CODE_FAILED, _FAILED_ALONE))
+            return self._end(group, _Outcome(CODE_FAILED, _NO_LIGHTHOUSE_TEXT))
         return []
 
     def _deadline(self, group: _Group) -> float | None:
@@ -617,16 +626,16 @@ class RestartMachine:
                 return group.kill_at if group.kill_at is not None else group.abandon_at
             case GroupStage.PAUSING:
                 return group.pause_until
-        return self._alone_until(group)
+        return self._lighthouse_deadline(group)
 
-    def _alone_until(self, group: _Group) -> float | None:
+    def _lighthouse_deadline(self, group: _Group) -> float | None:
         """Return the deadline for an unreachable lighthouse, if the group's workers are gone.
 
         Such a group waits for news of its other nodes, and only the lighthouse can bring that.
         """
         if group.link_lost_at is None or not group.is_in_round or group.alive:
             return None
-        return group.link_lost_at + self._config.alone_s
+        return group.link_lost_at + self._config.lighthouse_timeout_s
 
 
 def _closed_by_others(closed: Closed, default_code: int = CODE_FAILED) -> _Outcome:
