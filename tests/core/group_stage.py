@@ -137,7 +137,7 @@ class GroupStage(Stage):
         for name in names:
             actor = self.actors[name]
             assert isinstance(actor.replica, Leader)
-            self._member_did(actor, actor.replica.begin_batch())
+            self._member_did(actor, actor.replica.begin_attempt())
 
     def do_follow(self, *names: str) -> None:
         """The scripts of these followers begin the step that their leader's has begun."""
@@ -145,9 +145,9 @@ class GroupStage(Stage):
             follower = self._machine(name)
             assert isinstance(follower, Follower)
             if follower.has_begun:
-                begun = follower.begin_batch()
+                begun = follower.begin_attempt()
                 self._write(
-                    f"{name} begins step {begun.batch.step} among {' '.join(map(str, begun.members))}"
+                    f"{name} begins step {begun.attempt_id.step} among {' '.join(map(str, begun.members))}"
                 )
             else:
                 self._write(f"{name} may not begin yet")
@@ -191,11 +191,11 @@ class GroupStage(Stage):
             assert isinstance(actor.replica, Leader)
             committed = actor.replica.attempt == 0
             self._member_did(
-                actor, actor.replica.end_batch(Outcome(committed, actor.replica.step, ""))
+                actor, actor.replica.end_attempt(Outcome(committed, actor.replica.step, ""))
             )
             self._deliver()
             for follower in self._followers_of(actor):
-                follower.replica.end_batch()
+                follower.replica.end_attempt()
 
     def do_fail(self, name: str, peer: str = "") -> None:
         quorum = self._machine(name).quorum

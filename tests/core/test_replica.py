@@ -296,11 +296,11 @@ def test_who_leaves_from_within_a_collective_lets_go_of_it(how: str) -> None:
 )
 def test_what_has_no_place_changes_nothing(event: ToMember | ReplicaEvent) -> None:
     replica = settled()
-    lists = dict(replica._lists)
-    before = {k: v for k, v in copy.deepcopy(vars(replica)).items() if k != "_lists"}
+    lists = dict(replica._known_quorums)
+    before = {k: v for k, v in copy.deepcopy(vars(replica)).items() if k != "_known_quorums"}
     assert sent(replica.tell(event)) == []
-    assert {k: v for k, v in vars(replica).items() if k != "_lists"} == before
-    assert lists.items() <= replica._lists.items(), "a list more to know does no harm"
+    assert {k: v for k, v in vars(replica).items() if k != "_known_quorums"} == before
+    assert lists.items() <= replica._known_quorums.items(), "a list more to know does no harm"
 
 
 def test_who_differs_from_most_others_drops_its_state_and_the_others_only_say_so() -> None:
@@ -375,10 +375,14 @@ def test_alone_the_followers_hear_of_no_history_before_the_step_that_it_begins_a
 
 def test_what_a_try_was_given_is_known_when_it_has_gone_with_the_state() -> None:
     replica = reduced()
-    batch = replica.batch
-    assert replica.given_in(batch) == 1
+    attempt = replica.attempt_id
+    assert replica.given_in(attempt) == 1
     replica.tell(Refused(RefusalCode.EVICTED, "it was away", A, incarnation=7))
-    assert (replica.units, replica.given_in(batch), replica.given_in(replica.batch)) == (0, 1, 0)
+    assert (replica.units, replica.given_in(attempt), replica.given_in(replica.attempt_id)) == (
+        0,
+        1,
+        0,
+    )
 
 
 def test_where_a_notice_aborts_nothing_it_is_answered_as_ever() -> None:

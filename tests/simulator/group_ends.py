@@ -46,11 +46,11 @@ class LeaderParty(RankParty):
             self.team.to_followers(message)
 
     def _begin_batch(self) -> Beginning:
-        self._perform(self.replica.begin_batch())
+        self._perform(self.replica.begin_attempt())
         return self.replica.beginning()
 
     def _end_batch(self, outcome: Outcome) -> None:
-        self._perform(self.replica.end_batch(outcome))
+        self._perform(self.replica.end_attempt(outcome))
         self._finish(outcome)
 
 
@@ -102,13 +102,13 @@ class FollowerParty(RankParty):
         self._world.after(self.replica.beat_after_s, self._beat)
 
     def _begin_batch(self) -> Beginning:
-        return self.replica.begin_batch()
+        return self.replica.begin_attempt()
 
     def _end_batch(self, outcome: Outcome) -> None:
         self._is_agreeing = True
 
     def _agree(self) -> bool:
-        outcome = self.replica.end_batch()
+        outcome = self.replica.end_attempt()
         if outcome is None:
             return False
         self._is_agreeing = False

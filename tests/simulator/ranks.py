@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from everstep.core.member.replica_events import (
     Applied,
     Apply,
+    AttemptId,
     Beginning,
     Build,
     Compare,
@@ -20,7 +21,6 @@ from everstep.core.member.replica_events import (
     StateRecovered,
     Vote,
 )
-from everstep.core.member.replica_events import Batch as Try
 from everstep.core.messages import Activity
 from everstep.core.types import Lineage, Quorum
 from tests.simulator.checkers import Violation, Weights
@@ -39,7 +39,7 @@ class RankParty(GroupRank):
     def __init__(self, team: "Team", name: str, rank: int, initial: Weights) -> None:
         super().__init__(team, name, rank, initial)
         self._script_has_ended = False
-        self._try: Try | None = None  # the batch at hand; core's word for it is Batch
+        self._try: AttemptId | None = None  # the attempt under way
         self._is_agreeing = False
         self._number = 0  # of batches that ended
         self._fetched: tuple[Lineage, Weights]
@@ -120,7 +120,7 @@ class RankParty(GroupRank):
         if isinstance(move, Apply):
             self._apply()
             return False
-        if self._try is not None and self._try != replica.batch:
+        if self._try is not None and self._try != replica.attempt_id:
             self._close()
             return True
         if self._try is None:
@@ -181,11 +181,11 @@ class RankParty(GroupRank):
         self._note_history()
         replica, begun = self.replica, self._begin_batch()
         self.team.began(self.name, self._number + 1, begun)
-        if begun.batch == replica.batch and self.weights.step != replica.step:
+        if begun.attempt_id == replica.attempt_id and self.weights.step != replica.step:
             raise Violation(
                 f"{self.name} trains step {replica.step} with the weights of step {self.weights.step}"
             )
-        self._try = begun.batch
+        self._try = begun.attempt_id
         if self._world.script.is_sharded:
             self._mark(Activity.COMPUTING)
             self._change()

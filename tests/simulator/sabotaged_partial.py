@@ -32,7 +32,7 @@ class VotesAgainstTheOthers(Replica):
 
 
 class CountsPartialMembers(Replica):
-    def _is_short(self, quorum: Quorum) -> bool:
+    def _is_below_minimum(self, quorum: Quorum) -> bool:
         return len(quorum.members) < self.min_replicas
 
     def _claim(self) -> Claim:
@@ -40,7 +40,7 @@ class CountsPartialMembers(Replica):
 
 
 class LeavesOnlyPartialMembers(Replica):
-    def _keeps_a_holder(self, proposal: Quorum) -> bool:
+    def _keeps_a_whole_member(self, proposal: Quorum) -> bool:
         return True
 
 

@@ -35,14 +35,14 @@ class VotesForItsFollowers(Leader):
 class ReducesForItsFollowers(Leader):
     """The scripts are given a result when the leader has it."""
 
-    def _rank_did(
+    def _record_report(
         self, rank: int, event: RankEvent, key: StepKey | None, now: float
     ) -> list[Effect]:
         if not isinstance(event, UnitReduced):
-            return super()._rank_did(rank, event, key, now)
+            return super()._record_report(rank, event, key, now)
         out: list[Effect] = []
         for each in range(self.group_size) if rank == 0 else ():
-            out += super()._rank_did(each, event, key, now)
+            out += super()._record_report(each, event, key, now)
         return out
 
 
@@ -87,19 +87,19 @@ class KeepsAResultUntilSettled(FollowerParty):
 class RecoversForItsFollowers(Leader):
     """The state is recovered when the leader's part of it is."""
 
-    def _rank_did(
+    def _record_report(
         self, rank: int, event: RankEvent, key: StepKey | None, now: float
     ) -> list[Effect]:
-        if isinstance(event, StateRecovered) and self._is_timely(event, key):
+        if isinstance(event, StateRecovered) and self._is_current(event, key):
             self._reports[StateRecovered] |= dict.fromkeys(range(self.group_size), event)
-        return super()._rank_did(rank, event, key, now)
+        return super()._record_report(rank, event, key, now)
 
 
 class KeepsItsCollectives(Follower):
     """A notice does not sever a follower's collectives."""
 
-    def _show(self, view: View) -> list[Effect]:
-        return [effect for effect in super()._show(view) if not isinstance(effect, Sever)]
+    def _adopt_view(self, view: View) -> list[Effect]:
+        return [effect for effect in super()._adopt_view(view) if not isinstance(effect, Sever)]
 
 
 class AppliesAtOnce(Follower):
@@ -114,8 +114,8 @@ class AppliesAtOnce(Follower):
 class BeginsInItsOwnQuorum(Follower):
     """It begins the step as the quorum is by then, not as it was when its leader's script began it."""
 
-    def begin_batch(self) -> Beginning:
-        return msgspec.structs.replace(super().begin_batch(), members=self.beginning().members)
+    def begin_attempt(self) -> Beginning:
+        return msgspec.structs.replace(super().begin_attempt(), members=self.beginning().members)
 
 
 class BeginsOnceSettled(Follower):
@@ -123,7 +123,7 @@ class BeginsOnceSettled(Follower):
 
     @property
     def has_begun(self) -> bool:
-        return self.is_settled and not self.is_frozen and self._batch_number in self._began
+        return self.is_settled and not self.is_frozen and self._serial_number in self._began
 
 
 class BallotsOnce(Follower):

@@ -84,7 +84,7 @@ class SharingReplica(Replica):
             change, quorum_id, lambda: super(SharingReplica, self)._resolve(quorum_id, change)
         )
         if quorum is not None:
-            self._lists[quorum.id] = quorum
+            self._known_quorums[quorum.id] = quorum
         return quorum
 
     def _plan(self, claims: tuple[Claim, ...]) -> RecoveryPlan:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from everstep.core.member.replica_events import (
-    Batch,
+    AttemptId,
     Beginning,
     FromRank,
     GroupEnds,
@@ -49,7 +49,7 @@ class Team:
         self._up = {party.rank: world.new_channel() for party in self.followers}
         self._down = {party.rank: world.new_channel() for party in self.followers}
         # by the leader's script, by number
-        self._ended: dict[int, tuple[Batch, Outcome, Lineage | None]] = {}
+        self._ended: dict[int, tuple[AttemptId, Outcome, Lineage | None]] = {}
         self._begun: dict[int, Beginning] = {}  # by number
         self._together: dict[str, dict[int, tuple[object, Callable[[], None]]]] = {}
         self._has_failed = False
@@ -173,7 +173,7 @@ class Team:
                 self.world.after_delay("collective", resume)
 
     def ended(
-        self, party: RankParty, number: int, batch: Batch, outcome: Outcome
+        self, party: RankParty, number: int, batch: AttemptId, outcome: Outcome
     ) -> Lineage | None:
         """Every rank's batch of this number ended alike. Returns the lineage that it committed to."""
         if party is self.leader:

@@ -18,7 +18,7 @@ READ_S = 0.05
 
 
 class FindsDamage(Process):
-    """It does what `Recovery._begins_at` in engine/recovering.py does."""
+    """It does what `Recovery._confirm_start_step` in engine/recovering.py does."""
 
     def __init__(self, world, name, config, initial):
         super().__init__(world, name, dataclasses.replace(config, start_step=DAMAGED_STEP), initial)

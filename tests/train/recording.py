@@ -52,7 +52,7 @@ class RecordingSampler(es.DistributedSampler):
         contribution = super().contribution()
         stepper = self._engine.stepper
         presence = self._engine.presence
-        batch = stepper._begun.batch if stepper._begun is not None else None
+        batch = stepper._begun.attempt_id if stepper._begun is not None else None
         with presence.changed:
             member, evictions = str(presence.replica.member), presence.replica.evictions
         # else it is nobody's: that member is out already

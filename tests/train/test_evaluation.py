@@ -9,7 +9,7 @@ import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import everstep as es
-from everstep.engine.evaluation import LOOK_S, SHARE_TIMEOUT_S
+from everstep.engine.evaluation import POLL_INTERVAL_S, SHARE_TIMEOUT_S
 from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
 from tests.support.waiting import wait_until
@@ -41,7 +41,7 @@ def test_a_checkpoint_does_not_hold_the_weights_that_were_swapped_in_for_a_valid
 
         def measure(_):
             wait_until(lambda: manager.num_participants() == 2, 60.0)
-            return compute_for(20 * LOOK_S * group)
+            return compute_for(20 * POLL_INTERVAL_S * group)
 
         for step in manager.steps(3):
             make_step(model, optimizer, torch.ones(2, 1))
@@ -66,7 +66,7 @@ def test_a_joiner_gets_what_the_script_has_made_of_the_result(join):
         plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1 << 20)
         while run.manager.current_step() < run.end:
             if run.note(make_step(model, optimizer, run.batch(2, 1))):
-                seconds = 4 * LOOK_S if run.group == 1 else 0
+                seconds = 4 * POLL_INTERVAL_S if run.group == 1 else 0
                 plateau.step(run.manager.evaluate([seconds] * 3, compute_for))
         return plateau.last_epoch, run.end
 

@@ -52,7 +52,7 @@ def test_the_last_header_of_a_step_is_completed_by_what_a_member_that_died_meanw
 ):
     first, later = contributions_of(3), contributions_of(2)
     later = [dataclasses.replace(it, draws=5) for it in later]
-    found = reduced(later).contributions.after(reduced(first).contributions)
+    found = reduced(later).contributions.with_lost_members(reduced(first).contributions)
     assert list(found.values()) == [*later, first[2]]
 
 
@@ -101,7 +101,7 @@ def test_a_number_that_nobody_writes_is_refused(number: float) -> None:
 def test_reading_a_thousand_members_header_takes_a_fraction_of_a_millisecond() -> None:
     contributions = contributions_of(1000)
     header = reduced(contributions)
-    rows = header.contributions._columns.flatten().float()
+    rows = header.contributions._matrix.flatten().float()
     took = []
     for _ in range(50):
         began_at = time.perf_counter()

@@ -7,7 +7,7 @@ import msgspec
 
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport, merge_reports
 from everstep.core.types import QuorumId
-from everstep.engine.fetch_watch import watched as watching
+from everstep.engine.fetch_watch import reporting_progress
 from everstep.recovery import Snapshot
 from everstep.recovery.http_fetch import Fetch
 from everstep.recovery.manifest import CHUNK_BYTES_MIN
@@ -22,7 +22,7 @@ def watched(
     """`fetch.run`, with a watch on it."""
 
     def run() -> dict[str, object]:
-        with watching(FIRST, {url: "0#1"}, fetch.report, show):
+        with reporting_progress(FIRST, {url: "0#1"}, fetch.report, show):
             return fetch.run()
 
     return run

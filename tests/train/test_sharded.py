@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial, Replicate
 
 import everstep as es
-from everstep.engine.inner_parallelism import parameters_in_order, spread_gradient_as_parameter
+from everstep.engine.inner_parallelism import parameters_in_order, redistribute_gradient
 from tests.recovery.test_sharded import mesh  # noqa: F401 - a fixture
 from tests.train.job import Running, assert_nothing_lost
 from tests.train.ranks import RankedJob, assert_ranks_agree
@@ -146,6 +146,6 @@ def test_a_term_of_a_gradients_sum_becomes_the_sum(mesh: DeviceMesh) -> None:  #
     alone = mesh["replicate"]
     weight = torch.nn.Parameter(DTensor.from_local(torch.ones(4), alone, [Replicate()]))
     weight.grad = DTensor.from_local(torch.ones(4), alone, [Partial()])
-    spread_gradient_as_parameter(weight)
+    redistribute_gradient(weight)
     assert isinstance(weight.grad, DTensor)
     assert weight.grad.placements == (Replicate(),)

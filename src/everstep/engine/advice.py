@@ -13,18 +13,18 @@ if TYPE_CHECKING:
 SKIPPED = "this step was skipped: a GradScaler found infinities, or step() was never called"
 BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
 
-_OTHER_THAN_CHECKPOINT = (
+_DIFFERS_FROM_CHECKPOINT = (
     "this script and the checkpoint have different settings: %s. The checkpoint's count"
 )
-_OTHER_THAN_FIRST = (
+_DIFFERS_FROM_FIRST_GROUP = (
     "this group was started with other settings than the first: %s. The first group's count for all"
 )
-_UNDECIDED = (
+_PASSES_WITHOUT_STEP = (
     "%d backward passes since the last step: until the next one nothing counts, and no group can "
     "join. Step an es.Optimizer, or call manager.should_commit() before you change the weights; "
     "accumulate with no_sync()"
 )
-_COUNTED_AMONG_MORE = (
+_GROUP_LOST_AFTER_COUNT = (
     "step %d has the gradients of %d replica groups, but the script had reduced a tensor over %d "
     "before a group died. If the loss is divided by that, such as by a count of tokens, the step "
     "had another size than usual. To have such a step made again, read groups = "
@@ -48,28 +48,29 @@ class Advice:
 
     def __init__(self, engine: "Engine") -> None:
         self._engine: Engine = weakref.proxy(engine)
-        # Why the last step did not commit.
-        self._last_why = ""
-        # Whether the warning _COUNTED_AMONG_MORE may still be logged. It is logged at most once.
+        self._last_abort_reason = ""
+        # The warning _GROUP_LOST_AFTER_COUNT is logged at most once.
         self.speaks_of_counts = True
 
     def step_decided(self, decision: StepResult) -> None:
         """Log why a step did not commit. The same reason is not logged twice in a row."""
         if not decision.committed:
-            if decision.why not in (self._last_why, BETWEEN_STEPS):
+            if decision.why not in (self._last_abort_reason, BETWEEN_STEPS):
                 self._warn("step %d not committed: %s", decision.step + 1, decision.why)
-            self._last_why = decision.why
-        elif self._last_why != SKIPPED:
+            self._last_abort_reason = decision.why
+        elif self._last_abort_reason != SKIPPED:
             # SKIPPED is remembered across commits, since a loop may skip a step in each iteration.
-            self._last_why = ""
-        # More groups took part in the step's first reduction than have contributed gradients.
-        # `reduces_itself` says that the script has reduced a tensor of its own in this step.
-        has_lost_group = decision.counted_among > decision.participants > 0
-        if has_lost_group and self._engine.step_so_far.reduces_itself and self.speaks_of_counts:
+            self._last_abort_reason = ""
+        has_lost_group = decision.first_reduction_groups > decision.participants > 0
+        if (
+            has_lost_group
+            and self._engine.step_so_far.has_script_reduction
+            and self.speaks_of_counts
+        ):
             self.speaks_of_counts = False
             if self._engine.is_main():
-                counts = decision.participants, decision.counted_among
-                self._warn(_COUNTED_AMONG_MORE, decision.step, *counts)
+                counts = decision.participants, decision.first_reduction_groups
+                self._warn(_GROUP_LOST_AFTER_COUNT, decision.step, *counts)
 
     def overruled(self, what: str) -> None:
         """Warn that the loaded state has replaced settings that this script began with.
@@ -78,13 +79,13 @@ class Advice:
         have changed during training.
         """
         if self._engine.live_state.is_from_checkpoint:
-            self._warn(_OTHER_THAN_CHECKPOINT, what)
+            self._warn(_DIFFERS_FROM_CHECKPOINT, what)
         elif self._engine.batches_committed == 0:
-            self._warn(_OTHER_THAN_FIRST, what)
+            self._warn(_DIFFERS_FROM_FIRST_GROUP, what)
 
     def undecided(self, passes: int) -> None:
         """Warn that the script makes backward passes and no step."""
-        self._warn(_UNDECIDED, passes)
+        self._warn(_PASSES_WITHOUT_STEP, passes)
 
     def validates_with_sampler(self) -> None:
         """Warn on the main rank that one of several samplers seems to serve a validation."""

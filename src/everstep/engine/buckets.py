@@ -25,7 +25,7 @@ from everstep.recovery.sharded import is_sharded
 FIRST_BUCKET_BYTES = 1 << 20
 BUCKET_BYTES = 25 << 20
 # A remainder below this size gets no bucket of its own: that would cost more than overlap saves.
-REST_BYTES = 64 << 10
+REMAINDER_MIN_BYTES = 64 << 10
 # If a bucket's gradients have at least this many elements on average, it is faster to copy and
 # scale each of them in one call than to copy them all and then scale the whole buffer.
 _LARGE_ON_CPU = 1 << 13
@@ -53,14 +53,14 @@ class Bucket:
         self.is_sharded = any(map(is_sharded, parameters))
         self._free: list[_Buffer] = []
 
-    def take(self, header_numbers: int) -> "_Buffer":
-        """Return a buffer with room for a step header of `header_numbers` elements."""
+    def take(self, header_numel: int) -> "_Buffer":
+        """Return a buffer with room for a step header of `header_numel` elements."""
         while self._free:
             buffer = self._free.pop()
-            if buffer.fits(self.parameters[0], header_numbers):
-                buffer.cut(header_numbers)
+            if buffer.fits(self.parameters[0], header_numel):
+                buffer.resize_header(header_numel)
                 return buffer
-        return _Buffer(self.parameters, header_numbers)
+        return _Buffer(self.parameters, header_numel)
 
     def give_back(self, buffer: "_Buffer") -> None:
         """Keep this buffer for a later pass. No operation may write to it any more."""
@@ -70,40 +70,39 @@ class Bucket:
 class _Buffer:
     """One flat tensor: the gradients, a mark for each parameter, and room for the step header."""
 
-    def __init__(self, parameters: Sequence[torch.nn.Parameter], header_numbers: int) -> None:
+    def __init__(self, parameters: Sequence[torch.nn.Parameter], header_numel: int) -> None:
         parts = [local_part(parameter.detach()) for parameter in parameters]
         numel = sum(part.numel() for part in parts)
-        # The number of elements before the header: the gradients and the marks.
-        self._own_numbers = numel + len(parts)
-        self._all = torch.zeros(
-            self._own_numbers + header_numbers, dtype=parts[0].dtype, device=parts[0].device
+        # The gradients and the marks come before the header.
+        self._header_offset = numel + len(parts)
+        self._flat = torch.zeros(
+            self._header_offset + header_numel, dtype=parts[0].dtype, device=parts[0].device
         )
         self._end = 0
-        self.gradients = self._all[:numel]
-        # These are the marks.
-        self.used = self._all[numel : self._own_numbers]
+        self.gradients = self._flat[:numel]
+        self.marks = self._flat[numel : self._header_offset]
         self.views: list[torch.Tensor] = []
         offset = 0
         # The views have autograd's strides. Copying between different ones takes ten times as long.
         for part in parts:
             strides = torch.empty_like(part, device="meta").stride()
-            self.views.append(self._all.as_strided(part.shape, strides, offset))
+            self.views.append(self._flat.as_strided(part.shape, strides, offset))
             offset += part.numel()
-        self.cut(header_numbers)
+        self.resize_header(header_numel)
 
-    def fits(self, parameter: torch.nn.Parameter, header_numbers: int) -> bool:
+    def fits(self, parameter: torch.nn.Parameter, header_numel: int) -> bool:
         """Return False if the module was moved or cast, or the quorum has outgrown this buffer."""
-        is_alike = self._all.dtype == parameter.dtype and self._all.device == parameter.device
-        return is_alike and self._all.numel() >= self._own_numbers + header_numbers
+        is_same_kind = self._flat.dtype == parameter.dtype and self._flat.device == parameter.device
+        return is_same_kind and self._flat.numel() >= self._header_offset + header_numel
 
-    def cut(self, header_numbers: int) -> None:
-        """Set `room` to the header's part of the buffer, and `reduced` to all that is sent."""
-        end = self._own_numbers + header_numbers
+    def resize_header(self, header_numel: int) -> None:
+        """Make `header_room` and `reduced`, the part that is sent, fit a header of this size."""
+        end = self._header_offset + header_numel
         if end == self._end:
             return
         self._end = end
-        self.room = self._all[self._own_numbers : end]
-        in_use = self._all[:end]
+        self.header_room = self._flat[self._header_offset : end]
+        in_use = self._flat[:end]
         self.reduced = torch.view_as_real(in_use) if in_use.is_complex() else in_use
 
 
@@ -120,8 +119,8 @@ class GradientReduction:
         # The header tells how many batches this member's gradients are the sum of. Once it is
         # reduced, it tells that for every member.
         self.header: StepHeader | None = None
-        self._carries = False
-        self._header_numbers = 0
+        self._carries_header = False
+        self._header_numel = 0
         self._buffer: _Buffer | None = None
         self._work: Work | None = None
 
@@ -131,22 +130,22 @@ class GradientReduction:
         16-bit floats cannot hold the header's numbers. The caller then reduces the header first.
         """
         self.header = header
-        self._carries = self._bucket.parameters[0].dtype in (torch.float32, torch.float64)
-        return self._carries
+        self._carries_header = self._bucket.parameters[0].dtype in (torch.float32, torch.float64)
+        return self._carries_header
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
         self.release()
         # The header has one row for each member.
-        self._header_numbers = len(quorum.members) * ROW_NUMBERS if self._carries else 0
-        self._buffer = self._bucket.take(self._header_numbers)
+        self._header_numel = len(quorum.members) * ROW_NUMBERS if self._carries_header else 0
+        self._buffer = self._bucket.take(self._header_numel)
         # If this member has put no batch into the step, its gradients must not count.
         if self.header is not None and self.header.is_weightless:
             for parameter in self._bucket.parameters:
                 parameter.grad = None
         with torch.no_grad():
             self._fill(self._buffer, 1.0 / len(quorum.members))
-            if self._carries and self.header is not None:
-                self.header.write(self._buffer.room, quorum, group.rank)
+            if self._carries_header and self.header is not None:
+                self.header.write(self._buffer.header_room, quorum, group.rank)
         self._work = group.allreduce(self.result(), ReduceOp.SUM, self._bucket.what)
         return self._work
 
@@ -156,16 +155,16 @@ class GradientReduction:
         views = buffer.views
         if _are_all_dense(local):
             gradients = local
-            buffer.used.fill_(_DENSE)
+            buffer.marks.fill_(_DENSE)
         else:
             gradients = [g.to_dense() if g.is_sparse else g for g in local if g is not None]
             views = [view for view, g in zip(views, local, strict=True) if g is not None]
             buffer.gradients.zero_()
-            counts = [_mark_of(gradient) for gradient in local]
-            upload(buffer.used, torch.tensor(counts, device="cpu"))
+            marks = [_mark_of(gradient) for gradient in local]
+            upload(buffer.marks, torch.tensor(marks, device="cpu"))
         # A large gradient is worth a call of its own, which passes through memory only once.
-        large = _LARGE_ON_CPU if buffer.gradients.is_cpu else _LARGE_ON_GPU
-        if buffer.gradients.numel() >= large * len(buffer.views):
+        large_numel = _LARGE_ON_CPU if buffer.gradients.is_cpu else _LARGE_ON_GPU
+        if buffer.gradients.numel() >= large_numel * len(buffer.views):
             for view, gradient in zip(views, gradients, strict=True):
                 torch.mul(gradient, share, out=view)
         else:
@@ -182,14 +181,14 @@ class GradientReduction:
         The buffer is new and never goes into the pool, since no Work tells when the writes end.
         """
         self.release()
-        self._buffer = _Buffer(self._bucket.parameters, self._header_numbers)
+        self._buffer = _Buffer(self._bucket.parameters, self._header_numel)
         return self.result()
 
     def hand_over(self) -> None:
         """Copy the final average into the parameters' `.grad`."""
         assert self._buffer is not None
-        if self._carries and self.header is not None:
-            self.header.read(self._buffer.room)
+        if self._carries_header and self.header is not None:
+            self.header.read(self._buffer.header_room)
         # This factor turns the average over the members into one over all their batches.
         scale = self.header.contributions.scale if self.header is not None else 1.0
         with torch.no_grad():
@@ -205,15 +204,15 @@ class GradientReduction:
         if _are_all_dense(gradients):
             copy_each(gradients, buffer.views)
             return
-        # These are the summed marks. `abs` makes them real if the bucket's dtype is complex.
-        counts = buffer.used.abs().tolist()
-        for parameter, view, count in zip(
-            self._bucket.parameters, buffer.views, counts, strict=True
+        # `abs` makes the marks real if the bucket's dtype is complex.
+        summed_marks = buffer.marks.abs().tolist()
+        for parameter, view, mark in zip(
+            self._bucket.parameters, buffer.views, summed_marks, strict=True
         ):
-            if 0.0 < count < _DENSE:
+            if 0.0 < mark < _DENSE:
                 # All gradients were sparse. The average is sparse by rows, like an embedding's.
                 parameter.grad = view.to_sparse(1)
-            elif count:
+            elif mark:
                 if parameter.grad is None or parameter.grad.is_sparse:
                     parameter.grad = torch.empty_like(parameter)
                 local_part(parameter.grad).copy_(view)
@@ -253,23 +252,24 @@ def _are_all_dense(gradients: list[torch.Tensor | None]) -> TypeGuard[list[torch
 
 
 def make_buckets(
-    parameters: Sequence[torch.nn.Parameter], which: Sequence[bool] = ()
+    parameters: Sequence[torch.nn.Parameter], is_trained: Sequence[bool] = ()
 ) -> list[Bucket]:
     """Return the buckets of these parameters, each of one dtype and one device.
 
-    The last parameters come first, since the backward pass computes their gradients first. `which`
-    has a flag for each parameter of the module: whether it is in `parameters`. Members compare
-    these flags and the parameters' sizes before they reduce.
+    The last parameters come first, since the backward pass computes their gradients first.
+    `is_trained` has a flag for each parameter of the module: whether it is in `parameters`. Members
+    compare these flags and the parameters' sizes before they reduce.
     """
     buckets: list[list[torch.nn.Parameter]] = []
     open_bucket: dict[tuple[torch.dtype, torch.device], int] = {}
     sizes: list[int] = []
-    left = sum(local_part(parameter.detach()).nbytes for parameter in parameters)
+    bytes_left = sum(local_part(parameter.detach()).nbytes for parameter in parameters)
     for parameter in reversed(list(parameters)):
         key = (parameter.dtype, parameter.device)
-        limit = FIRST_BUCKET_BYTES if len(buckets) <= 1 else BUCKET_BYTES
+        is_first_bucket = len(buckets) <= 1
+        limit = FIRST_BUCKET_BYTES if is_first_bucket else BUCKET_BYTES
         index = open_bucket.get(key)
-        if index is None or (sizes[index] >= limit and left >= REST_BYTES):
+        if index is None or (sizes[index] >= limit and bytes_left >= REMAINDER_MIN_BYTES):
             index = len(buckets)
             open_bucket[key] = index
             buckets.append([])
@@ -277,8 +277,9 @@ def make_buckets(
         buckets[index].append(parameter)
         size = local_part(parameter.detach()).nbytes
         sizes[index] += size
-        left -= size
+        bytes_left -= size
     # The label holds a checksum of the sizes and the flags. Only the first bucket gets the label.
-    sizes_and_place = [[parameter.numel() for parameter in bucket] for bucket in buckets], *which
-    what = f"gradients {zlib.crc32(repr(sizes_and_place).encode()):08x}"
-    return [Bucket(members, None if index else what) for index, members in enumerate(buckets)]
+    numels = [[parameter.numel() for parameter in bucket] for bucket in buckets]
+    checksum = zlib.crc32(repr((numels, *is_trained)).encode())
+    label = f"gradients {checksum:08x}"
+    return [Bucket(bucket, label if index == 0 else None) for index, bucket in enumerate(buckets)]

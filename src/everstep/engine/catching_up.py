@@ -1,15 +1,15 @@
 """Copies the job's state to a joiner bit by bit, while the other members keep training.
 
-Such a joiner is a *partial* member, and *runs along*: it follows the steps without contributing.
-Its *donor* is the member that it copies from (core/member/partial.py). The state is compared and
-sent in *chunks*, which are ranges of its tensors' bytes. The joiner catches up in three stages:
+Such a joiner is a partial member: it follows the steps without contributing, and copies from one
+donor (core/member/partial.py). The state is compared and sent in *chunks*, which are ranges of its
+tensors' bytes. The joiner catches up in three stages:
 
     entry    It takes over all that its script needs to begin. It skips the large tensors if it has
              older values of them, from first_weights.py or from an earlier step.
     sweeps   In the background of each step it scans the large tensors, and replaces the chunks
              that differ from the donor's. Its own optimizer then keeps those chunks current.
     check    At a vote it compares the state with the donor's, and replaces what differs. Once its
-             own optimizer has stepped and a check finds all weights equal, it is *whole*, and
+             own optimizer has stepped and a check finds all weights equal, it is whole, and
              contributes.
 
 To save time, the check of a large state skips the *proven* chunks: those that had the donor's
@@ -17,7 +17,7 @@ digest in the last sweep, and whose first bytes still equal the donor's. A state
 DIGESTED_AT_ONCE_BYTES is compared in full.
 
 When sweeps stop making progress, the check fetches the rest while the members wait. If the weights
-differ again after that, the group *steps aside*: it leaves the quorum, and fetches the whole state
+differ again after that, the group steps aside: it leaves the quorum, and fetches the whole state
 at its next entry.
 """
 
@@ -34,9 +34,9 @@ from everstep.core.recovery import RecoveryOutcome, RecoveryReport
 from everstep.core.types import QuorumId
 from everstep.engine.background_fetch import BackgroundFetch
 from everstep.engine.comparison import Comparison
-from everstep.engine.fetch_watch import first_line, watched
+from everstep.engine.fetch_watch import first_line, reporting_progress
 from everstep.engine.first_weights import FirstWeights
-from everstep.engine.lending import Moment, key_of, roles_of
+from everstep.engine.lending import Moment, loan_key, roles_of
 from everstep.engine.live_state import LiveState
 from everstep.engine.presence import Presence
 from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError
@@ -49,7 +49,7 @@ from everstep.recovery.sharded import local_of
 # If the state is no larger than this, a check digests all of it. That takes a few milliseconds.
 DIGESTED_AT_ONCE_BYTES = 32 << 20
 # Another sweep follows only if the last one fetched less than this fraction of the one before.
-SHRINKS_TO = 0.75
+SWEEP_SHRINK_FACTOR = 0.75
 # A sweep is given up if no chunk arrives or is found equal in this many steps in a row.
 IDLE_STEPS_MAX = 10
 # After one step, a difference of up to this many units of the weights' precision counts as mere
@@ -82,14 +82,14 @@ class _Sweep:
     fetched: set[ChunkName] = dataclasses.field(default_factory=set)
     idle_steps: int = 0
 
-    def left_in(self, pieces: Pieces) -> list[int]:
+    def remaining_chunks(self, pieces: Pieces) -> list[int]:
         done = self.equal | self.fetched
         return [index for index in pieces.bulk_in_order() if pieces.name_of(index) not in done]
 
 
 @dataclasses.dataclass
-class _Run:
-    """The progress of one try to catch up, from the entry until the rank is whole or has left."""
+class _Progress:
+    """The progress of one catch-up, from the entry until the rank is whole or has left."""
 
     report: RecoveryReport
     began_at: float
@@ -122,9 +122,9 @@ class CatchUp:
         self._state = state
         self._comparison = comparison
         self.first_weights = FirstWeights(presence, state, comparison)
-        self._run: _Run | None = None
+        self._progress: _Progress | None = None
         # The sweep's fetch that runs during the forward and backward passes of the current step.
-        self._pass: tuple[Pieces, BackgroundFetch] | None = None
+        self._background_fetch: tuple[Pieces, BackgroundFetch] | None = None
         # The tensors hold the job's values, perhaps of older steps, so the script may use them.
         self.has_weights = False
         # The last entry has overwritten some of this rank's tensors.
@@ -135,7 +135,7 @@ class CatchUp:
     @property
     def is_inexact(self) -> bool:
         """Whether this rank runs along, and its weights may still differ from the job's."""
-        return self._run is not None and not self._run.was_exact
+        return self._progress is not None and not self._progress.was_exact
 
     # ---- the entry
 
@@ -147,30 +147,35 @@ class CatchUp:
         presence = self._presence
         began_at = time.monotonic()
         first_weights = self.first_weights
-        has_weights = self.has_weights or first_weights.have_come
+        has_weights = self.has_weights or first_weights.is_fetched
         takes_all = not has_weights or presence.replica.needs_all_at_once
 
         def choose(pieces: Pieces) -> Sequence[int]:
-            every = range(pieces.chunk_count)
+            all_chunks = range(pieces.chunk_count)
             # A *bulk* chunk holds only bytes of large tensors, and can be left to the sweeps.
-            return every if takes_all else [it for it in every if not pieces.is_bulk(it)]
+            return (
+                all_chunks
+                if takes_all
+                else [index for index in all_chunks if not pieces.is_bulk(index)]
+            )
 
         roles = roles_of(self._comparison)
-        # `spare` is what first_weights.py has fetched for tensors that this rank does not have yet.
-        pieces = Pieces(self._state.save(), roles, choose, spare=first_weights.spare)
+        pieces = Pieces(self._state.save(), roles, choose, spare=first_weights.unplaced_tensors)
         presence.log.info("recovering step=%d from=%s", move.lineage.step, donor.name)
         report = RecoveryReport(quorum_id=move.quorum.id, step=move.lineage.step, transport="http")
-        run = self._run = _Run(report, began_at, was_exact=False, sweep=None)
+        run = self._progress = _Progress(report, began_at, was_exact=False, sweep=None)
         fetch = self._read(donor.address, key, pieces)
         try:
             with (
                 presence.fetching(fetch, move.quorum.id),
-                watched(report, {donor.address: donor.name}, fetch.report, self._show_entry),
+                reporting_progress(
+                    report, {donor.address: donor.name}, fetch.report, self._publish_entry_report
+                ),
             ):
                 state = fetch.run()
         finally:
             self.has_written = bool(pieces.fetched)
-        first_weights.spare = {}
+        first_weights.unplaced_tensors = {}
         self.has_weights = True
         run.sent_bytes = sum(fetch.report.bytes_from.values())
         run.was_exact = len(choose(pieces)) == pieces.chunk_count
@@ -183,38 +188,41 @@ class CatchUp:
         )
         return state, summary
 
-    def _show_entry(self, report: RecoveryReport) -> None:
+    def _publish_entry_report(self, report: RecoveryReport) -> None:
         """Report the entry's progress. DONE is reported only later, when this group is whole."""
-        assert self._run is not None
+        assert self._progress is not None
         if report.outcome is RecoveryOutcome.DONE:
             report = msgspec.structs.replace(report, outcome=RecoveryOutcome.FETCHING)
-        self._run.report = report
-        self._show()
+        self._progress.report = report
+        self._publish_report()
 
     # ---- a step
 
     def step_begun(self, begun: Beginning, donor_address: str) -> None:
         """Continue the sweep on a background thread, during the forward and backward passes."""
-        assert self._run is not None
+        assert self._progress is not None
         assert begun.quorum_id is not None
-        sweep = self._run.sweep
+        sweep = self._progress.sweep
         self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
         if sweep is None or begun.partial[begun.rank] is not Standing.FETCHING:
             return
         pieces = Pieces(
-            self._state.save(), roles_of(self._comparison), sweep.left_in, must_fit=False
+            self._state.save(), roles_of(self._comparison), sweep.remaining_chunks, must_fit=False
         )
-        key = key_of(begun.quorum_id, begun.batch, Moment.PASS)
-        self._pass = pieces, BackgroundFetch(self._read(donor_address, key, pieces)).start()
+        key = loan_key(begun.quorum_id, begun.attempt_id, Moment.PASS)
+        self._background_fetch = (
+            pieces,
+            BackgroundFetch(self._read(donor_address, key, pieces)).start(),
+        )
 
-    def end_pass(self) -> None:
+    def stop_background_fetch(self) -> None:
         """Stop the background fetch, and record its chunks. It writes to no tensor after this."""
-        if self._pass is None:
+        if self._background_fetch is None:
             return
-        pieces, fetch = self._pass
-        self._pass = None
+        pieces, fetch = self._background_fetch
+        self._background_fetch = None
         fetch.stop()
-        run = self._run
+        run = self._progress
         assert run is not None
         assert run.sweep is not None
         sweep = run.sweep
@@ -224,13 +232,14 @@ class CatchUp:
             sweep.fetched.update(map(pieces.name_of, pieces.lasting()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
-        self._count(run, pieces)
+        self._add_to_report(run, pieces)
         # `fetch.state` is set only if the fetch has completed, which completes the sweep.
         if fetch.state is not None or sweep.idle_steps >= IDLE_STEPS_MAX:
-            is_shrinking = 1 < len(sweep.fetched) < SHRINKS_TO * sweep.fetched_before
-            goes_on = is_shrinking and fetch.state is not None
+            fetched = len(sweep.fetched)
+            is_shrinking = 1 < fetched < SWEEP_SHRINK_FACTOR * sweep.fetched_before
+            sweeps_again = is_shrinking and fetch.state is not None
             run.proven = sweep.equal
-            run.sweep = _Sweep(len(sweep.fetched)) if goes_on else None
+            run.sweep = _Sweep(fetched_before=fetched) if sweeps_again else None
         self.standing = Standing.FETCHING if run.sweep is not None else Standing.CHECKING
 
     def check(self, begun: Beginning, donor_address: str) -> None:
@@ -239,43 +248,51 @@ class CatchUp:
         Like a collective, it raises PeerLost if the fetch from the donor fails, and StepInterrupted
         if a failure round aborts it.
         """
-        run = self._run
+        run = self._progress
         assert run is not None
         assert begun.quorum_id is not None
-        own = self._state.save()
+        own_state = self._state.save()
         roles = roles_of(self._comparison)
-        pieces = Pieces(own, roles, _unproven(run.proven), must_fit=False, compares=True)
-        fetch = self._read(donor_address, key_of(begun.quorum_id, begun.batch, Moment.VOTE), pieces)
+        pieces = Pieces(
+            own_state, roles, _choose_unproven(run.proven), must_fit=False, compares=True
+        )
+        fetch = self._read(
+            donor_address, loan_key(begun.quorum_id, begun.attempt_id, Moment.VOTE), pieces
+        )
         try:
             with self._presence.fetching(fetch, begun.quorum_id):
-                theirs = fetch.run()
+                donors_state = fetch.run()
         except NotLent as error:
             # The donor could not prepare its state for sending.
             self._step_aside(begun.quorum_id, Setback.NOT_LENT, str(error))
             return
         except (RecoveryFailed, RemoteProtocolError) as error:
             raise PeerLost(f"recovery: {first_line(error)}", begun.donors[begun.rank]) from None
-        self._count(run, pieces)
+        self._add_to_report(run, pieces)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
             # If a value other than a tensor was right at the entry and differs now, each group
             # keeps its own, so it is not loaded again. That does not hold if the state was inexact,
             # if weights were replaced, or for a part that the script has made since the entry.
             all_values_count = not run.was_exact or bool(pieces.repairs)
-            unsure = own.keys() if all_values_count else self._state.new_parts
-            shared = (name for name in own if name in theirs)
-            differing = [it for it in shared if _differs(own[it], theirs[it], pieces, it in unsure)]
-            self._state.load_parts(theirs, differing)
+            parts_with_values = own_state.keys() if all_values_count else self._state.new_parts
+            differing = [
+                name
+                for name in own_state
+                if name in donors_state
+                and _differs(own_state[name], donors_state[name], pieces, name in parts_with_values)
+            ]
+            self._state.load_parts(donors_state, differing)
         if lacking := pieces.unknown_parts or self._state.lacking_modules():
             self._wait_for_script(run, begun.quorum_id, lacking)
         elif roles or not run.entered_exactly:
-            self._judge(run, begun.quorum_id, pieces.repairs)
+            self._update_standing(run, begun.quorum_id, pieces.repairs)
         else:
             # No module or optimizer is registered, so weights cannot be told apart from tensors
             # that each group keeps for itself. Their differences are ignored.
-            self._judge(run, begun.quorum_id, ())
+            self._update_standing(run, begun.quorum_id, ())
 
-    def _wait_for_script(self, run: _Run, quorum_id: QuorumId, lacking: list[str]) -> None:
+    def _wait_for_script(self, run: _Progress, quorum_id: QuorumId, lacking: list[str]) -> None:
         """Give the script another step to create the `lacking` parts, up to LACKING_STEPS_MAX."""
         run.was_exact = False
         run.lacking_steps += 1
@@ -283,33 +300,37 @@ class CatchUp:
             detail = _LACKING.format(names=", ".join(lacking[:NAMED_MAX]))
             self._step_aside(quorum_id, Setback.ELSEWHERE, detail)
 
-    def _judge(self, run: _Run, quorum_id: QuorumId, repairs: Sequence[Repair]) -> None:
+    def _update_standing(
+        self, run: _Progress, quorum_id: QuorumId, repairs: Sequence[Repair]
+    ) -> None:
         """Decide from the weights that a check has replaced whether this rank may contribute."""
         # If the state was exact and this rank's optimizer has stepped since, the check tests that
         # step. Differences within the limit for rounding are then ignored.
-        is_test = run.was_exact and run.has_stepped
-        real = [it for it in repairs if not is_test or it.roundings > ROUNDINGS_MAX]
-        if not real or not self._comparison.expects_equal_weights:
+        tests_own_step = run.was_exact and run.has_stepped
+        faults = [
+            repair for repair in repairs if not tests_own_step or repair.roundings > ROUNDINGS_MAX
+        ]
+        if not faults or not self._comparison.expects_equal_weights:
             if run.has_stepped:
                 self.standing = Standing.WHOLE
         elif run.was_repaired and run.has_stepped:
-            self._step_aside(quorum_id, Setback.UNSETTLED, _UNSETTLED.format(path=real[0].path))
+            self._step_aside(quorum_id, Setback.UNSETTLED, _UNSETTLED.format(path=faults[0].path))
         else:
             run.was_repaired = True
             run.has_stepped = False
         run.was_exact = True
 
     def step_ended(self, outcome: Outcome, *, is_whole: bool) -> None:
-        self.end_pass()
-        run = self._run
+        self.stop_background_fetch()
+        run = self._progress
         assert run is not None
         run.has_stepped |= outcome.committed
-        if outcome.step < 0:
-            # A step of -1 means that this group has lost its state. The others go on without it.
+        if outcome.has_lost_state:
+            # The others go on without this group.
             run.was_exact = False
-            self._end(run, RecoveryOutcome.CUT_SHORT)
+            self._end_report(run, RecoveryOutcome.CUT_SHORT)
         elif is_whole:
-            self._end(run, RecoveryOutcome.DONE)
+            self._end_report(run, RecoveryOutcome.DONE)
             self._presence.log.info(
                 "caught up: this group contributes from step %d on, sent=%d seconds=%.2f",
                 outcome.step + 1,
@@ -320,13 +341,13 @@ class CatchUp:
     def close(self) -> None:
         """Remove the forward hook and stop the background fetch, since the script has ended."""
         self.first_weights.stop_watching()
-        self.end_pass()
+        self.stop_background_fetch()
 
-    def took_over(self) -> None:
+    def note_state_held(self) -> None:
         """Note that this rank holds the job's state, however it has come by it."""
-        self._run = None
+        self._progress = None
         self.has_weights = True
-        self.first_weights.spare = {}
+        self.first_weights.unplaced_tensors = {}
         self.first_weights.has_written = False
         self.standing = Standing.WHOLE
 
@@ -340,7 +361,7 @@ class CatchUp:
     def _step_aside(self, quorum_id: QuorumId, setback: Setback, detail: str) -> None:
         self._presence.feed(StepAside(quorum_id, setback, detail))
 
-    def _count(self, run: _Run, pieces: Pieces) -> None:
+    def _add_to_report(self, run: _Progress, pieces: Pieces) -> None:
         """Add a fetch's figures to the recovery report that the heartbeats carry."""
         before = run.report
         run.sent_bytes += sum(pieces.report.bytes_from.values())
@@ -352,9 +373,9 @@ class CatchUp:
             seconds=seconds,
             digest_errors=before.digest_errors + pieces.report.digest_errors,
         )
-        self._show()
+        self._publish_report()
 
-    def _end(self, run: _Run, outcome: RecoveryOutcome) -> None:
+    def _end_report(self, run: _Progress, outcome: RecoveryOutcome) -> None:
         before = run.report
         run.report = msgspec.structs.replace(
             before,
@@ -362,37 +383,48 @@ class CatchUp:
             done_bytes=before.total_bytes if outcome is RecoveryOutcome.DONE else before.done_bytes,
             seconds=time.monotonic() - run.began_at,
         )
-        self._show()
+        self._publish_report()
 
-    def _show(self) -> None:
-        assert self._run is not None
-        report = self._run.report
+    def _publish_report(self) -> None:
+        assert self._progress is not None
+        report = self._progress.report
         self._presence.run(lambda now: self._presence.replica.show_recovery(report, now))
 
 
-def _unproven(proven: set[ChunkName]) -> Callable[[Pieces], Sequence[int]]:
+def _choose_unproven(proven: set[ChunkName]) -> Callable[[Pieces], Sequence[int]]:
     """Return the function that chooses the chunks of a check."""
 
     def choose(pieces: Pieces) -> Sequence[int]:
         if pieces.unknown_parts:
             return ()
-        every = range(pieces.chunk_count)
+        all_chunks = range(pieces.chunk_count)
         if pieces.report.total_bytes <= DIGESTED_AT_ONCE_BYTES:
-            return every
+            return all_chunks
         # `may_have` is the quick test that a chunk's first bytes still equal the donor's.
-        return [it for it in every if pieces.name_of(it) not in proven or not pieces.may_have(it)]
+        return [
+            index
+            for index in all_chunks
+            if pieces.name_of(index) not in proven or not pieces.may_have(index)
+        ]
 
     return choose
 
 
-def _differs(own: object, theirs: object, pieces: Pieces, values_count: bool) -> bool:
+def _differs(
+    own_state: object, donors_state: object, pieces: Pieces, compares_values: bool
+) -> bool:
     """Return whether a registered part of the state must be loaded again after a check.
 
-    It must if the check has changed its tensors or, with `values_count`, if a plain value differs.
+    It must if the check has changed its tensors or, with `compares_values`, if a value differs.
     """
-    assert isinstance(own, Mapping)
-    assert isinstance(theirs, Mapping)
+    assert isinstance(own_state, Mapping)
+    assert isinstance(donors_state, Mapping)
     # `tree` has the structure and the plain values. `pieces.changed` has addresses of storages.
-    tree, tensors = flatten({"": theirs})
+    tree, tensors = flatten({"": donors_state})
     storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
-    return bool(storages & pieces.changed) or (values_count and tree != flatten({"": own})[0])
+    if storages & pieces.changed:
+        return True
+    if not compares_values:
+        return False
+    own_tree, _ = flatten({"": own_state})
+    return tree != own_tree

@@ -38,7 +38,7 @@ PIECE_BYTES = 32 << 20
 # The description of a parameter is cut to this length when members exchange it.
 TEXT_BYTES = 400
 _WORD_BYTES = 8
-_SETTINGS_MAX = (1 << 62) - 1
+_SETTINGS_MASK = (1 << 62) - 1
 # This stands for None when members exchange step numbers.
 _NO_STEP = -1
 
@@ -107,7 +107,7 @@ class Comparison:
     ) -> None:
         if within < 0:
             raise ValueError(f"within={within} steps; use 1 or more, or 0 for no comparison")
-        self._within = within
+        self._within_steps = within
         self._host = host
         # If set, all members take over the weights of rank 0 when nobody can tell whose are right.
         self.levels = levels
@@ -115,7 +115,7 @@ class Comparison:
         # The step at which this member began to compare.
         self._first_step: int | None = None
         # The digests that a device is computing, by step.
-        self._under_way: dict[int, Digest] = {}
+        self._pending_digests: dict[int, Digest] = {}
         # If the members round differently, this is the step at which they were last made equal.
         self._levelled_at: int | None = None
 
@@ -125,7 +125,7 @@ class Comparison:
 
     def another(self) -> "Comparison":
         """Return a comparison with the same settings, which watches nothing yet."""
-        return Comparison(self._within, levels=self.levels, host=self._host)
+        return Comparison(self._within_steps, levels=self.levels, host=self._host)
 
     def modules(self) -> dict[str, torch.nn.Module]:
         """Return the watched modules, by their names."""
@@ -137,7 +137,7 @@ class Comparison:
     @property
     def expects_equal_weights(self) -> bool:
         """Whether a member whose weights differ from the others' is a fault that stops it."""
-        return self._within > 0 and not self.levels and self._levelled_at is None
+        return self._within_steps > 0 and not self.levels and self._levelled_at is None
 
     def parameters(self) -> list[Tensor]:
         return [watched.parameter for watched in self._parameters.look_again().watched]
@@ -152,12 +152,12 @@ class Comparison:
         Weights on a device are digested asynchronously, so for them this returns the previous
         step's digest. `extremes` and `are_equal` compare the members' digests in one allreduce.
         """
-        if not self._within:
+        if not self._within_steps:
             return NOTHING
         if self._levelled_at is not None:
             # These members are known to drift apart, so digests would differ in every step. When it
             # is time to level them again, a random number causes the investigation.
-            is_due = step - self._levelled_at >= self._within
+            is_due = step - self._levelled_at >= self._within_steps
             return secrets.randbits(62) if is_due else NOTHING
         if self._first_step is None or step < self._first_step:
             self._first_step = step
@@ -169,20 +169,20 @@ class Comparison:
 
     def _digest_on_device(self, step: int) -> int:
         # An aborted step is made again with the same weights, and keeps its digest.
-        if step not in self._under_way:
+        if step not in self._pending_digests:
             layout = self._parameters.layout(step)
             digest = Digest(layout.pieces(step % layout.parts), layout.digest + step)
-            self._under_way = {
-                at: earlier for at, earlier in self._under_way.items() if at == step - 1
+            self._pending_digests = {
+                at: earlier for at, earlier in self._pending_digests.items() if at == step - 1
             }
-            self._under_way[step] = digest
-        before = self._under_way.get(step - 1)
+            self._pending_digests[step] = digest
+        before = self._pending_digests.get(step - 1)
         return before.value() if before is not None else NOTHING
 
     def settings(self) -> int:
         """Return a digest of the optimizers' settings, such as their learning rates."""
         # The hash of numbers, unlike that of strings, is the same in every process.
-        return hash(tuple(self._parameters.settings())) & _SETTINGS_MAX
+        return hash(tuple(self._parameters.settings())) & _SETTINGS_MASK
 
     def level_settings(self, group: ProcessGroupWithVotes, rank: int) -> str:
         """Copy the optimizer settings of `rank`, and describe the first setting that changed."""
@@ -200,16 +200,16 @@ class Comparison:
         # For weights on a device, the vote has carried the digest of the previous step.
         compared = step if layout.is_on_host else step - 1
         # The step at which the differing part was last compared. This member may have joined since.
-        last_turn = compared - layout.parts
-        has_seen_it = self._first_step is not None and last_turn >= self._first_step
-        steps = [self._first_step, last_turn if has_seen_it else None, self._levelled_at]
+        compared_before = compared - layout.parts
+        has_seen_it = self._first_step is not None and compared_before >= self._first_step
+        steps = [self._first_step, compared_before if has_seen_it else None, self._levelled_at]
         # The shift makes the unsigned 64-bit digest fit into an int64.
         own = [layout.digest >> 1, *(_NO_STEP if at is None else at for at in steps)]
         gathered = group.allgather(torch.tensor(own, device="cpu"))
-        layouts, first_steps, last_turns, levelled = gathered.T.tolist()
+        layouts, first_steps, last_compared_steps, levelled_steps = gathered.T.tolist()
 
         # Take the latest step at which any member saw equal weights. A new member may know of none.
-        equal_at = max(levelled) if max(levelled) >= 0 else max(last_turns)
+        equal_at = max(levelled_steps) if max(levelled_steps) >= 0 else max(last_compared_steps)
         if equal_at >= 0:
             when = f"since a step between {equal_at} and {step}"
         else:
@@ -226,7 +226,7 @@ class Comparison:
         # The leading zero keeps the tensor from being empty.
         values = group.allgather(torch.tensor([0, *digests], device="cpu"))[:, 1:].tolist()
         differing = _differing_columns(values)
-        self._under_way.clear()
+        self._pending_digests.clear()
         if not differing:
             if self._levelled_at is not None:
                 # The weights have stayed equal since they were levelled. So the earlier difference
@@ -247,21 +247,20 @@ class Comparison:
         self._levelled_at = step
         return Finding(Verdict.ROUNDING, text=text, what=f"{name} differs by rounding, {when}")
 
-    def find_odd(
-        self, group: ProcessGroupWithVotes, members: Sequence[MemberId], next_: str
+    def find_odd_scripts(
+        self, group: ProcessGroupWithVotes, members: Sequence[MemberId], operation: str
     ) -> tuple[list[int], str]:
         """Return the ranks whose script differs from the majority's, and a sentence that says how.
 
-        `next_` describes this member's next operation. Without a majority, the member that has
-        been in the job for longest is taken to be right. It has the lowest incarnation.
+        `operation` describes this member's next one. Without a majority, the member that has been
+        in the job for longest is taken to be right. It has the lowest incarnation.
         """
-        watched = self._parameters.look_again().watched
         own = [
-            f"{it.name} {'trained' if it.parameter.requires_grad else 'frozen'}" for it in watched
+            f"{watched.name} {'trained' if watched.parameter.requires_grad else 'frozen'}"
+            for watched in self._parameters.look_again().watched
         ]
-        rows, what = first_difference(
-            group, [*own, f"{next_} next"], [it.replica_id for it in members]
-        )
+        names = [member.replica_id for member in members]
+        rows, what = first_difference(group, [*own, f"{operation} next"], names)
         by_age = sorted(range(len(rows)), key=lambda rank: members[rank].incarnation)
         # In a tie, `most_common` returns the row that it saw first, which is the oldest member's.
         ((common, _),) = Counter(rows[rank] for rank in by_age).most_common(1)
@@ -298,7 +297,7 @@ class Comparison:
         """Load this state, and forget earlier comparisons, since the weights are replaced too."""
         self._levelled_at = state_dict["levelled_at"]
         self._first_step = None
-        self._under_way.clear()
+        self._pending_digests.clear()
 
 
 def extremes(digest: int | None) -> tuple[int, int]:
@@ -319,15 +318,16 @@ def are_equal(least: int, least_negated: int) -> bool:
 def _real_difference(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:
     """Return the Finding for a difference beyond rounding. `rows` has each member's digests."""
     common, count = Counter(rows).most_common(1)[0]
-    if 2 * count <= len(rows):
+    has_majority = 2 * count > len(rows)
+    if not has_majority:
         return Finding(
-            Verdict.NO_MAJORITY, text=_NO_MAJORITY.format(_listed(names), what), what=what
+            Verdict.NO_MAJORITY, text=_NO_MAJORITY.format(_join_names(names), what), what=what
         )
     differing = tuple(rank for rank, row in enumerate(rows) if row != common)
     return Finding(
         Verdict.SOME_DIFFER,
         differing,
-        _SOME_DIFFER.format(_listed([names[it] for it in differing]), what),
+        _SOME_DIFFER.format(_join_names([names[rank] for rank in differing]), what),
         what,
     )
 
@@ -357,6 +357,7 @@ def _differing_columns(rows: Sequence[Sequence[int]]) -> list[int]:
     return [index for index, column in enumerate(columns) if len(set(column)) > 1]
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     """Join names as in a sentence: a, b and c."""
-    return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
+    *others, last = names
+    return " and ".join(filter(None, (", ".join(others), last)))

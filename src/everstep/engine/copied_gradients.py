@@ -21,6 +21,10 @@ from everstep.engine.buckets import Bucket
 from everstep.engine.siblings import Siblings
 from everstep.engine.upload import upload
 
+# The two rows of `_Rows._marks`.
+_DENSE = 0
+_SPARSE = 1
+
 
 class CopiedGradients:
     """Takes the buckets of a backward pass through the three parts.
@@ -40,22 +44,22 @@ class CopiedGradients:
     def add(self, bucket: Bucket) -> None:
         """Begin part 1 for a bucket whose gradients are complete, and part 2 for the one before."""
         rows = self._rows_of.get(bucket)
-        if rows is None or not rows.fits():
+        if rows is None or not rows.is_up_to_date():
             rows = self._rows_of[bucket] = _Rows(bucket, self._siblings.rank, self._siblings.size)
         rows.fill()
         with self._siblings.collectives() as group:
             work = group.reduce_scatter(rows.as_real, bucket.what or "more gradients")
-        self.send_last()
+        self.flush_last_bucket()
         self._scattering = rows, work
 
-    def send_last(self) -> None:
+    def flush_last_bucket(self) -> None:
         """Begin part 2 for the bucket that was added last."""
         if self._scattering is None:
             return
         (rows, work), self._scattering = self._scattering, None
         self._siblings.wait(work)
         self._between_groups.append(rows)
-        self._reduce(rows.own)
+        self._reduce(rows.own_bucket)
 
     def gather(self) -> None:
         """Run part 3, and put the averages into `.grad`. Part 2 must have ended for all buckets."""
@@ -63,11 +67,11 @@ class CopiedGradients:
         works = []
         with self._siblings.collectives() as group:
             for rows in buckets:
-                rows.take_own()
+                rows.store_own_average()
                 works.append(group.all_gather(rows.as_real))
         for rows, work in zip(buckets, works, strict=True):
             self._siblings.wait(work)
-            rows.hand_out()
+            rows.copy_to_grads()
 
 
 class _Rows:
@@ -77,29 +81,28 @@ class _Rows:
     it, and whether any has a sparse one. A mark that one rank sets stays above zero in the average.
     """
 
-    def __init__(self, bucket: Bucket, rank: int, ranks: int) -> None:
+    def __init__(self, bucket: Bucket, rank: int, group_size: int) -> None:
         self._parameters = bucket.parameters
-        self._ranks = ranks
+        self._group_size = group_size
         first = self._parameters[0]
-        numbers = sum(parameter.numel() for parameter in self._parameters)
+        numel = sum(parameter.numel() for parameter in self._parameters)
         marks = 2 * len(self._parameters)
-        # This division rounds up.
-        row_length = -(-(numbers + marks) // ranks)
-        flat = torch.zeros(ranks * row_length, dtype=first.dtype, device=first.device)
+        row_length = (numel + marks + group_size - 1) // group_size  # rounded up
+        flat = torch.zeros(group_size * row_length, dtype=first.dtype, device=first.device)
         self._flat = flat
-        self._gradients = flat[:numbers]
-        self._marks = flat[numbers : numbers + marks].view(2, -1)
+        self._gradients = flat[:numel]
+        self._marks = flat[numel : numel + marks].view(2, -1)
         self._views = _views_like(self._parameters, flat)
-        rows = flat.view(ranks, row_length)
+        rows = flat.view(group_size, row_length)
         # The collectives get this view of the rows, in which a complex number is two real ones.
         self.as_real = torch.view_as_real(rows) if rows.is_complex() else rows
         self._own_row = rows[rank]
         # A dummy parameter whose gradient is this rank's row. Part 2 reduces it like a real one.
-        self._stand_in = torch.nn.Parameter(self._own_row, requires_grad=False)
-        self.own = Bucket([self._stand_in], bucket.what)
+        self._row_parameter = torch.nn.Parameter(self._own_row, requires_grad=False)
+        self.own_bucket = Bucket([self._row_parameter], bucket.what)
         self._are_all_dense = False
 
-    def fits(self) -> bool:
+    def is_up_to_date(self) -> bool:
         """Return whether the module was neither moved nor cast since these rows were made."""
         first = self._parameters[0]
         return self._flat.dtype == first.dtype and self._flat.device == first.device
@@ -108,33 +111,33 @@ class _Rows:
     def fill(self) -> None:
         """Copy the parameters' `.grad` into the rows, divided by the number of ranks."""
         gradients = [parameter.grad for parameter in self._parameters]
-        dense = [it for it in gradients if it is not None and not it.is_sparse]
+        dense = [grad for grad in gradients if grad is not None and not grad.is_sparse]
         self._are_all_dense = len(dense) == len(gradients)
         if self._are_all_dense:
             copy_each(self._views, dense)
-            self._marks[0].fill_(1)
-            self._marks[1].zero_()
+            self._marks[_DENSE].fill_(1)
+            self._marks[_SPARSE].zero_()
         else:
             self._fill_with_gaps(gradients)
-        self._gradients.mul_(1 / self._ranks)
-        self._stand_in.grad = self._own_row
+        self._gradients.mul_(1 / self._group_size)
+        self._row_parameter.grad = self._own_row
 
     def _fill_with_gaps(self, gradients: Sequence[torch.Tensor | None]) -> None:
         self._gradients.zero_()
         for view, gradient in zip(self._views, gradients, strict=True):
             if gradient is not None:
                 view.copy_(gradient.to_dense())
-        is_dense = [it is not None and not it.is_sparse for it in gradients]
-        is_sparse = [it is not None and it.is_sparse for it in gradients]
+        is_dense = [grad is not None and not grad.is_sparse for grad in gradients]
+        is_sparse = [grad is not None and grad.is_sparse for grad in gradients]
         upload(self._marks, torch.tensor([is_dense, is_sparse], device="cpu"))
 
-    def take_own(self) -> None:
+    def store_own_average(self) -> None:
         """Put the average over all groups into this rank's row, unless it is in the row already.
 
         The average is in another tensor if this group's batch did not count. In that case
-        `hand_out` must read the marks, too.
+        `copy_to_grads` must read the marks, too.
         """
-        average = self._stand_in.grad
+        average = self._row_parameter.grad
         if average is self._own_row:
             return
         self._are_all_dense = False
@@ -144,11 +147,11 @@ class _Rows:
             self._own_row.copy_(average)
 
     @torch.no_grad()
-    def hand_out(self) -> None:
+    def copy_to_grads(self) -> None:
         """Copy the averages into `.grad`. A parameter that nobody has used keeps None."""
         if self._are_all_dense:
             # The marks are not needed here, and reading them would make the host wait for the GPU.
-            gradients = [it.grad for it in self._parameters if it.grad is not None]
+            gradients = [weight.grad for weight in self._parameters if weight.grad is not None]
             copy_each(gradients, self._views)
             return
         dense, sparse = self._marks.ne(0).tolist()

@@ -14,21 +14,21 @@ from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.torch_private import copy_each
 from everstep.engine.comparison import Comparison, Verdict, are_equal, extremes
 from everstep.engine.siblings import Siblings
-from everstep.engine.watched import batches, digest_of_all
+from everstep.engine.watched import digest_of_all, in_batches
 from everstep.errors import ReplicasDiffer
 from everstep.recovery.layout import as_bytes
 
 # Tensors travel together, in pieces of at most this size.
 PIECE_BYTES = 64 << 20
 
-_DIFFER = (
+_COPIES_DIFFER = (
     "the ranks of a replica group hold copies of one model, and these have come to differ: {}. "
     "Usually the script changes weights or gradients on some ranks only, or by random numbers or "
     "data of each rank's own: do the same on all. If the ranks are meant to hold different "
     'weights, write es.DistributedDataParallel(manager, model, ranks="parts"). If neither is so, '
     "test the machine's memory and GPUs."
 )
-_LEVELLED = (
+_COPIES_OVERWRITTEN = (
     "the copies of the model in this replica group differ: %s. All take over those of rank 0"
 )
 
@@ -41,7 +41,7 @@ class Copies:
     def __init__(self, siblings: Siblings, comparison: Comparison) -> None:
         self.siblings = siblings
         self._comparison = comparison
-        self._has_said_levelled = False
+        self._has_warned = False
 
     @property
     def is_open(self) -> bool:
@@ -64,11 +64,13 @@ class Copies:
         """Broadcast the tensors from rank 0. Skip any that is None or of another size on a rank."""
         if not tensors:
             return
-        sizes = torch.tensor([-1 if it is None else it.nbytes for it in tensors], device="cpu")
+        sizes = torch.tensor(
+            [-1 if tensor is None else tensor.nbytes for tensor in tensors], device="cpu"
+        )
         with self.siblings.collectives() as group:
-            is_everywhere = group.on_cpu.allgather(sizes).eq(sizes).all(0).tolist()
+            has_same_size_everywhere = group.on_cpu.allgather(sizes).eq(sizes).all(0).tolist()
         by_device: dict[torch.device, list[torch.Tensor]] = {}
-        for tensor, is_shared in zip(tensors, is_everywhere, strict=True):
+        for tensor, is_shared in zip(tensors, has_same_size_everywhere, strict=True):
             if tensor is not None and is_shared and tensor.numel():
                 # Writing through `.data` keeps a retained autograd graph valid for another pass.
                 by_device.setdefault(tensor.device, []).append(tensor.data)
@@ -87,8 +89,7 @@ class Copies:
         """Compare this step's part of the weights between the ranks.
 
         If they differ only by rounding, or the option `Comparison.levels` is set, all ranks take
-        the weights of rank 0 (they are *levelled*). Any other difference raises ReplicasDiffer on
-        all ranks.
+        the weights of rank 0. Any other difference raises ReplicasDiffer on all ranks.
 
         Call this after the step has committed and before the optimizer steps. The comparison
         between the groups must come first, since it can repair a group from the others.
@@ -103,15 +104,15 @@ class Copies:
         odd_ranks = ", ".join(names[rank] for rank in finding.differing)
         what = f"{finding.what} ({odd_ranks})" if odd_ranks else finding.what
         if finding.verdict is not Verdict.ROUNDING and not self._comparison.levels:
-            raise ReplicasDiffer(_DIFFER.format(what))
-        if self.siblings.rank == 0 and not self._has_said_levelled:
-            self._has_said_levelled = True
-            log.warning(_LEVELLED, what)
+            raise ReplicasDiffer(_COPIES_DIFFER.format(what))
+        if self.siblings.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            log.warning(_COPIES_OVERWRITTEN, what)
         self.share(self._comparison.parameters())
 
     def state_replaced(self) -> None:
         """Forget what was compared: the weights have come from a checkpoint or another group."""
-        # None means that the new weights have never been levelled (see `compare`).
+        # None means that the new weights have never been overwritten with those of rank 0.
         self._comparison.load_state_dict({"levelled_at": None})
 
     def _are_equal(self, what: str, digest: int) -> bool:
@@ -124,7 +125,7 @@ class Copies:
     def _broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
         """Send the tensors as bytes, so that any dtype will do. All are on one device."""
         packed = [(tensor, tensor.contiguous()) for tensor in tensors]
-        for pieces in batches((as_bytes(values) for _, values in packed), PIECE_BYTES):
+        for pieces in in_batches((as_bytes(values) for _, values in packed), PIECE_BYTES):
             flat = torch.cat(pieces)
             with self.siblings.collectives() as group:
                 work = group.broadcast(flat)

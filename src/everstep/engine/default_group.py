@@ -10,18 +10,19 @@ from types import FrameType
 from everstep.collectives.torch_private import watch_default_group
 
 # Collectives that these packages issue are meant for the ranks of one replica group.
-_KNOW_BETTER = frozenset({"torch", "torchtitan", "everstep"})
+_EXEMPT_PACKAGES = frozenset({"torch", "torchtitan", "everstep"})
 # These modules of torch only wrap the script's own collective, to make it differentiable.
-_PASS_ON = ("torch.distributed.nn", "torch.autograd.function")
-_DISTRIBUTED = ("torch.distributed.distributed_c10d", "torch.distributed.c10d_logger")
+_AUTOGRAD_WRAPPERS = ("torch.distributed.nn", "torch.autograd.function")
+_C10D = "torch.distributed.distributed_c10d"
+_DISTRIBUTED = (_C10D, "torch.distributed.c10d_logger")
 
-_ONE_RANK = (
+_WARNING_FOR_ONE_RANK = (
     "{place}: dist.{call}() on torch's default group reaches this process alone, and not the other "
     "replica groups. Write dist.{call}(..., group=manager.process_group), and ask that group for "
     "size() and rank(). For code that you cannot change, call "
     "manager.process_group.make_default() after init_process_group() (`everstep help sharded`)"
 )
-_SEVERAL_RANKS = (
+_WARNING_FOR_SEVERAL_RANKS = (
     "{place}: dist.{call}() on torch's default group reaches only the {ranks} ranks of this "
     "replica group. To reach the other groups too, follow it with dist.{call}(..., "
     "group=manager.process_group). If it is meant for this group alone, pass "
@@ -36,7 +37,7 @@ class DefaultGroupWatch:
         self, ranks: int, has_other_groups: Callable[[], bool], warn: Callable[[str], None]
     ) -> None:
         """`ranks` is the size of this replica group."""
-        self._ranks = ranks
+        self._group_size = ranks
         self._has_other_groups = has_other_groups
         self._warn = warn
         self.stop: Callable[[], None] = lambda: None
@@ -51,23 +52,26 @@ class DefaultGroupWatch:
         """
         # An explicit default group is taken as intended, unless it has only one rank. In that case
         # the caller is probably a library that passes the default group to mean all processes.
-        if is_named and self._ranks > 1:
+        if is_named and self._group_size > 1:
             return
         call = frame.f_code.co_name
         # Walk up the stack, out of torch's own functions, to the code that wants the collective.
-        while frame.f_back is not None and _module_of(frame).startswith(_DISTRIBUTED + _PASS_ON):
-            if _module_of(frame) == _DISTRIBUTED[0]:
+        while frame.f_back is not None and _module_of(frame).startswith(
+            _DISTRIBUTED + _AUTOGRAD_WRAPPERS
+        ):
+            if _module_of(frame) == _C10D:
                 # The outermost function is the one that the script has called.
                 call = frame.f_code.co_name
             frame = frame.f_back
-        is_meant = _module_of(frame).partition(".")[0] in _KNOW_BETTER
+        package, _, _ = _module_of(frame).partition(".")
+        is_exempt = package in _EXEMPT_PACKAGES
         # Functions such as `destroy_process_group` use the default group, but are no collectives.
-        if is_meant or call.endswith("process_group") or not self._has_other_groups():
+        if is_exempt or call.endswith("process_group") or not self._has_other_groups():
             return
         self.stop()
         place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        text = _ONE_RANK if self._ranks == 1 else _SEVERAL_RANKS
-        self._warn(text.format(place=place, call=call, ranks=self._ranks))
+        text = _WARNING_FOR_ONE_RANK if self._group_size == 1 else _WARNING_FOR_SEVERAL_RANKS
+        self._warn(text.format(place=place, call=call, ranks=self._group_size))
 
 
 def _module_of(frame: FrameType) -> str:

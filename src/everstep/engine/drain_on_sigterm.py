@@ -14,13 +14,13 @@ _STDERR = 2
 
 
 class DrainOnSigterm:
-    """Calls `ask` on each of the two signals, unless the script handles that signal itself.
+    """Calls `request_leave` on each of the two signals, unless the script handles it itself.
 
     A second SIGTERM ends the process as usual. SIGUSR1 is an early warning, and may come again.
     """
 
-    def __init__(self, ask: Callable[[], None]) -> None:
-        self._ask = ask
+    def __init__(self, request_leave: Callable[[], None]) -> None:
+        self._request_leave = request_leave
         # The signals that this object handles now, and the process that installed the handlers.
         self._installed: list[int] = []
         self._pid = 0
@@ -29,34 +29,34 @@ class DrainOnSigterm:
         """Install the handlers. Only the main thread may do so, and on others this does nothing."""
         if threading.current_thread() is threading.main_thread():
             self._installed = [
-                number for number in _SIGNALS if signal.getsignal(number) is signal.SIG_DFL
+                signum for signum in _SIGNALS if signal.getsignal(signum) is signal.SIG_DFL
             ]
             self._pid = os.getpid()
-            for number in self._installed:
-                signal.signal(number, self._on_signal)
+            for signum in self._installed:
+                signal.signal(signum, self._on_signal)
 
     def remove(self) -> None:
         if threading.current_thread() is threading.main_thread():
             while self._installed:
                 signal.signal(self._installed.pop(), signal.SIG_DFL)
 
-    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        if number == signal.SIGTERM:
-            self._installed.remove(number)
-            signal.signal(number, signal.SIG_DFL)
+    def _on_signal(self, signum: int, _frame: FrameType | None) -> None:
+        if signum == signal.SIGTERM:
+            self._installed.remove(signum)
+            signal.signal(signum, signal.SIG_DFL)
         if os.getpid() != self._pid:
             # A forked child inherits the handler, but it is no member. SIGTERM ends it as usual.
-            if number == signal.SIGTERM:
-                os.kill(os.getpid(), number)
+            if signum == signal.SIGTERM:
+                os.kill(os.getpid(), signum)
             return
-        self._ask()
-        name = signal.Signals(number).name
+        self._request_leave()
+        name = signal.Signals(signum).name
         # `everstep run` also signals the ranks of a group that has failed, which reach no further
         # boundary. Its own log gives the reason.
-        then = "this group leaves at the next step boundary"
+        consequence = "this group leaves at the next step boundary"
         if agent_folder():
-            then = "this worker is asked to end"
-        line = f"everstep: {name}: {then}\n"
+            consequence = "this worker is asked to end"
+        line = f"everstep: {name}: {consequence}\n"
         # The write fails if nobody reads stderr any more.
         with contextlib.suppress(OSError):
             os.write(_STDERR, line.encode())

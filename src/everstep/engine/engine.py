@@ -7,12 +7,9 @@
 The wrappers in train/ call these as the script reaches them. All calls belong to the training
 thread, except `drain` and `report_error`.
 
-A member is *settled* once it has built the process group of its current quorum, and holds the job's
-state. An *entrance* is a place in the script's loop where an iteration begins, and so where a
-joiner can start (entrances.py). A group that is evicted in the middle of an iteration *sits out*
-the rest of it: its script goes on, but nothing is reduced or voted on. A group that *runs along*
-follows the steps without contributing, while it takes the state over (core/member/partial.py). A
-group has *returned* if it has rejoined after a failure.
+Joiners enter where an iteration of the script's loop begins, at an entrance (entrances.py). A group
+that is evicted in the middle of an iteration *sits out* the rest of it: its script goes on, but
+nothing is reduced or voted on.
 """
 
 import contextlib
@@ -63,6 +60,8 @@ from everstep.settings.worker_environment import has_lighthouse
 
 # If the script passes none of these, this process's lighthouse and group come from the launcher.
 PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
+# This exceeds the longest iteration that turns.py can detect.
+SIT_OUT_STEPS_MAX = STEPS_KEPT
 # An average is reduced as a sum, and divided afterwards.
 _REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "max": ReduceOp.MAX}
 # A sentinel for `_first_zero_grad`, set if the script makes a step before its first `zero_grad()`.
@@ -70,7 +69,7 @@ _REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "m
 _AFTER_A_STEP = "after a step"
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
 _SITS_OUT = "this group joins the others when its next iteration begins"
-_BETWEEN_ENTRANCES = "the others have let it in before the end of an iteration"
+_LET_IN_MID_ITERATION = "the others have let it in before the end of an iteration"
 _ENDS_WITHOUT_STATE = (
     "the script's training has ended before this group had all of the job's state. It ends here, "
     "so that nothing uses its weights"
@@ -86,7 +85,7 @@ class StepSoFar:
     # A wrapped module has reduced gradients.
     has_gradients: bool = False
     # The script has reduced a tensor of its own.
-    reduces_itself: bool = False
+    has_script_reduction: bool = False
     # The first error that the script has reported. This group then votes no.
     error: Exception | None = None
     # How many batches `sampler.steps()` has handed out in this step, and whether more follow.
@@ -144,20 +143,20 @@ class Engine:
         self.modules = WrappedModules()
         self.holdings = Holdings(comparison)
         self.samples = SampleSources()
-        # There is one for each registered optimizer, so an empty list means that there is none.
+        # These run before this group joins. There is one for each registered optimizer.
         self._preparations: list[Callable[[], object]] = []
 
         # These follow the script's loop.
         self.step_so_far = StepSoFar()
         self.advice = Advice(self)
         self.own_count = OwnCount()
-        self.uneven_passes = UnevenPasses(self.modules.in_order, self._announce)
+        self.uneven_passes = UnevenPasses(self.modules.in_order, self._announce_pass)
         self._turns = Turns()
         self._entrances = Entrances()
         # Where the script first called `zero_grad()`. It is None until then, or _AFTER_A_STEP.
         self._first_zero_grad: object = None
         # The last vote has admitted joiners, who wait for the next step to begin.
-        self._lets_in = False
+        self._are_joiners_waiting = False
         # This group lost its place in the quorum in the last step, and must join again.
         self._was_left_out = False
         # A forward pass or `zero_grad()` would have begun the step. That is postponed, since the
@@ -165,7 +164,6 @@ class Engine:
         self._awaits_entrance = False
         # A group that was left out in the middle of an iteration takes no part in the rest of it.
         # This is how many more steps it sits out at most. The end of the iteration resets it to 0.
-        # STEPS_KEPT, which exceeds the longest iteration that turns.py can detect, is the limit.
         self._steps_to_sit_out = 0
 
         # These say how far the job is.
@@ -173,18 +171,20 @@ class Engine:
         self.batches_committed = 0
         self._main_rank = MainRank()
         self._last_step = 0
-        self._has_made_last_step = False
+        self._did_last_step_commit = False
         self._evaluations_since_step = 0
         # The modules hold the first group's buffers, for `evaluate`.
         self.is_evaluating = False
         # The groups that ran along in the last committed step. `evaluate` sends them its result.
         self._listeners: tuple[MemberId, ...] = ()
         # The last committed step that this group took part in.
-        self._step_made: int | None = None
+        self._last_step_taken_part_in: int | None = None
         # How often this group has stepped aside, because it called `evaluate` alone.
         self._evaluations_alone = 0
 
-        self.live_state.register("everstep", self._save_own, self._load_own, may_replace=False)
+        self.live_state.register(
+            "everstep", self._state_dict, self._load_state_dict, may_replace=False
+        )
 
     # ---- start and end
 
@@ -216,7 +216,7 @@ class Engine:
             self._sigterm.install()
         self._open_checkpoints()
         at_early_end(self._abandon)
-        self._lets_in = False
+        self._are_joiners_waiting = False
         self._was_left_out = False
         self._awaits_entrance = False
         if self._can_run_along:
@@ -268,8 +268,9 @@ class Engine:
             finally:
                 presence.__exit__(None, error, None)
             # A script that has failed may have left its weights half updated.
-            if error is None or (isinstance(error, SystemExit) and not error.code):
-                self._end_well(presence)
+            is_clean_exit = isinstance(error, SystemExit) and not error.code
+            if error is None or is_clean_exit:
+                self._end_without_error(presence)
         finally:
             if self._sigterm is not None:
                 self._sigterm.remove()
@@ -279,8 +280,8 @@ class Engine:
             quorum = presence.replica.quorum
         return quorum is not None and any(member.has_returned for member in quorum.members)
 
-    def _end_well(self, presence: Presence) -> None:
-        if self._preparations and not self.has_begun:
+    def _end_without_error(self, presence: Presence) -> None:
+        if self._has_optimizer and not self.has_begun:
             presence.log.warning(
                 "the script ends without a step: its loop got no batch. With drop_last=True a "
                 "dataset that is smaller than a batch has none"
@@ -384,15 +385,15 @@ class Engine:
     def start_step(self) -> None:
         """Note that the script is at an entrance (entrances.py), and call `be_in_step`."""
         if not self.has_open_step:
-            self._entrances.passed()
+            self._entrances.note_entrance()
         self.save_after_epoch()
         self.be_in_step()
 
     def step_for_script(self) -> int:
         """Return `current_step()`. If this call is the loop's condition, joiners enter here."""
         if self._presence is not None and not self.has_open_step and self._entrances.is_condition():
-            self._entrances.passed()
-            if self._has_entry_due:
+            self._entrances.note_entrance()
+            if self._is_transfer_due:
                 self.be_in_step()
         return self.current_step()
 
@@ -400,7 +401,7 @@ class Engine:
         """Begin the step, because a forward pass with gradients is about to run."""
         self._begin_unless_entrance_follows()
         if not self._awaits_entrance:
-            self._entrances.forward()
+            self._entrances.note_forward()
             self.step_so_far.has_forward = True
 
     def _begin_unless_entrance_follows(self) -> None:
@@ -409,30 +410,30 @@ class Engine:
         Before that entrance the model may hold temporary weights, which a joiner must not get. A
         script may swap in an average of the weights to draw a picture, for example.
         """
-        self._awaits_entrance = self._entrances.is_ahead and self._has_entry_due
+        self._awaits_entrance = self._entrances.is_entrance_ahead and self._is_transfer_due
         if not self._awaits_entrance:
             self.be_in_step()
 
     @property
-    def _has_entry_due(self) -> bool:
+    def _is_transfer_due(self) -> bool:
         """Whether the next step begins with a transfer of state, from or to this group."""
-        if self._lets_in or self._was_left_out:
+        if self._are_joiners_waiting or self._was_left_out:
             return True
         return self.has_begun and self.presence.group_size == 1 and self.stepper.is_left_out
 
-    def _do_without_entrance(self) -> None:
+    def _handle_missing_entrance(self) -> None:
         """Handle a script that reduces or votes before it has reached the expected entrance."""
         if not self._awaits_entrance:
             return
         self._awaits_entrance = False
-        if self._lets_in and not self._was_left_out:
+        if self._are_joiners_waiting and not self._was_left_out:
             self.be_in_step()
         else:
             # This group must not take the state over in the middle of a pass. It sits the step out.
             self._steps_to_sit_out = self._steps_to_sit_out or 1
 
     def be_in_step(self) -> None:
-        """Begin a step. If necessary, first join, fetch the state, and wait until settled.
+        """Begin a step. If necessary, first join, fetch the state, and enter the quorum.
 
         If a step has already begun, this returns at once.
         """
@@ -442,18 +443,18 @@ class Engine:
             for prepare in self._preparations:
                 prepare()
         elif self._is_left_out_within_iteration():
-            self._steps_to_sit_out = self._steps_to_sit_out or STEPS_KEPT
+            self._steps_to_sit_out = self._steps_to_sit_out or SIT_OUT_STEPS_MAX
         if self._steps_to_sit_out:
             return
-        self._lets_in = False
+        self._are_joiners_waiting = False
         self._was_left_out = False
         self._entrances.step_begins()
         if self.stepper.begin():
-            self._main_rank.step_begun(self.presence, self.stepper.drawn_among())
+            self._main_rank.step_begun(self.presence, self.stepper.current_beginning())
             # A joiner that was let in during the others' iteration would stay one backward pass
             # behind them. It leaves the quorum, and enters at another step.
             if self._entrances.declines_entry() and self.runs_along_now:
-                self.stepper.along.step_aside(_BETWEEN_ENTRANCES, Setback.LATE)
+                self.stepper.along.step_aside(_LET_IN_MID_ITERATION, Setback.LATE)
         self.live_state.load_late()
 
     def _is_left_out_within_iteration(self) -> bool:
@@ -495,7 +496,7 @@ class Engine:
         The count is reliable only if this group's latest step has committed. In that case the loop
         ends without asking the other groups, which may have left, or be busy after their loop.
         """
-        if not is_over or not self._has_made_last_step:
+        if not is_over or not self._did_last_step_commit:
             return False
         self.stepper.recovery.save_if_due()
         return True
@@ -506,7 +507,7 @@ class Engine:
         The script may yet step a scheduler for this epoch, or note its best loss. A job that
         resumes begins with the next epoch, so the checkpoint must hold those changes.
         """
-        if not is_over or not self._has_made_last_step:
+        if not is_over or not self._did_last_step_commit:
             return False
         self.stepper.postpones_checkpoint = True
         return True
@@ -521,7 +522,7 @@ class Engine:
 
     def reduce(self, reduction: Reduction) -> None:
         """Add gradients to the step. `complete_reductions` waits for them."""
-        self._do_without_entrance()
+        self._handle_missing_entrance()
         self.step_so_far.has_gradients = True
         if not self._steps_to_sit_out:
             self.stepper.append(reduction)
@@ -536,9 +537,9 @@ class Engine:
         if not self._steps_to_sit_out and not self._awaits_entrance and self.stepper.makes_optional:
             self.stepper.reduce_optional(reduction)
 
-    def _announce(self, numbers: torch.Tensor, waits: bool) -> None:
+    def _announce_pass(self, numbers: torch.Tensor, *, waits: bool) -> None:
         """Tell the other members of a backward pass (uneven_passes.py)."""
-        self._do_without_entrance()
+        self._handle_missing_entrance()
         if self._steps_to_sit_out:
             return
         announcement = Announcement(numbers, lambda: self.presence.group)
@@ -566,20 +567,20 @@ class Engine:
                 f"the average of {tensor.dtype} is no {tensor.dtype}; reduce a float, or use "
                 "op='sum'"
             )
-        of_group = None
+        group_result = None
         if copies is not None:
             # Another rank of this group may be waiting for this one to enter a new quorum. That
             # must happen before the collective within the group, or each would wait for the other.
             self.be_in_step()
-            of_group = copies.reduce(tensor, _REDUCE_OPS[op])
+            group_result = copies.reduce(tensor, _REDUCE_OPS[op])
             if is_average:
-                of_group /= copies.siblings.size
-        return self.issue(TensorReduction(tensor, _REDUCE_OPS[op], is_average, of_group))
+                group_result /= copies.siblings.size
+        return self.issue(TensorReduction(tensor, _REDUCE_OPS[op], is_average, group_result))
 
     def issue(self, reduction: Reduction) -> AllReduce:
         """Add a reduction to the step that the script may wait for by itself."""
-        self._do_without_entrance()
-        self.step_so_far.reduces_itself = True
+        self._handle_missing_entrance()
+        self.step_so_far.has_script_reduction = True
         if self._steps_to_sit_out:
             return AllReduce(None, reduction)
         self.stepper.append(reduction, is_scripts_own=True)
@@ -604,10 +605,10 @@ class Engine:
         decision = self._sit_out() if self._steps_to_sit_out else self._vote(objection)
         if self._steps_to_sit_out and self._ends_iteration():
             self._steps_to_sit_out = 0
-        self._lets_in = decision.lets_in
+        self._are_joiners_waiting = decision.lets_in
         self._was_left_out = decision.is_left_out
         self._last_step = decision.step
-        self._has_made_last_step = decision.committed
+        self._did_last_step_commit = decision.committed
         if decision.committed:
             self._note_commit(decision)
         if decision.is_left_out:
@@ -633,9 +634,8 @@ class Engine:
         That happens if a GradScaler skips `step()`, or if a script reduces between its steps.
         """
         so_far = self.step_so_far
-        has_sat_one_out = self._steps_to_sit_out > 0 and (
-            so_far.reduces_itself or so_far.has_gradients
-        )
+        has_reduced = so_far.has_script_reduction or so_far.has_gradients
+        has_sat_one_out = self._steps_to_sit_out > 0 and has_reduced
         if not self.has_open_step and not has_sat_one_out:
             return
         if so_far.has_gradients:
@@ -645,13 +645,13 @@ class Engine:
 
     def _prepare_vote(self, turn: str) -> None:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
-        self._do_without_entrance()
+        self._handle_missing_entrance()
         self.live_state.end_first_step(runs_along=self._steps_to_sit_out > 0 or self.runs_along_now)
         self._entrances.step_made()
         self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
         self._turns.take(turn)
         # Warn if the script's loop has a fixed start, although this process began after step 0.
-        self.own_count.look(self.known_step(), self.presence)
+        self.own_count.check_loop(self.known_step(), self.presence)
         self.uneven_passes.close(holds_state=not self.runs_along_now)
         self.modules.average()
         self.modules.flush()
@@ -659,12 +659,14 @@ class Engine:
 
     def _sit_out(self) -> StepResult:
         self._steps_to_sit_out -= 1
-        return StepResult(False, self.known_step(), 0, _SITS_OUT, is_left_out=True)
+        return StepResult(
+            committed=False, step=self.known_step(), participants=0, why=_SITS_OUT, is_left_out=True
+        )
 
     def _vote(self, objection: str) -> StepResult:
         decision = self.stepper.decide(lambda: objection or self._find_objection())
         if decision.is_left_out:
-            self._steps_to_sit_out = STEPS_KEPT
+            self._steps_to_sit_out = SIT_OUT_STEPS_MAX
         return decision
 
     def _find_objection(self) -> str:
@@ -686,14 +688,14 @@ class Engine:
             # agree on it then.
             self.stepper.makes_optional = False
         self._listeners = decision.listeners
-        self._step_made = decision.step
+        self._last_step_taken_part_in = decision.step
         is_first = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
         all_groups = max(decision.participants, self.announced_groups)
         self.times.step_committed(decision.participants / all_groups, decision.participants)
         presence.replica.saved_at = checkpoints.saved_at
         presence.replica.failed_save = checkpoints.failed_save
-        presence.say_if_back(decision.step, decision.contributions)
+        presence.log_if_back(decision.step, decision.contributions)
 
     def script_differs(self, text: str) -> None:
         """Raise ConfigError with `text`, since this script does something else than the others.
@@ -709,7 +711,7 @@ class Engine:
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
         """Raise ConfigError if the gradient of one of these parameters is never averaged."""
         # A script that reduces tensors by itself may have averaged any of them.
-        if not self.step_so_far.reduces_itself:
+        if not self.step_so_far.has_script_reduction:
             self.modules.check_averaged(parameters)
 
     def _before_any_optimizer_steps(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
@@ -723,21 +725,21 @@ class Engine:
 
     def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a script that wraps nothing is about to train a registered module."""
-        if self._presence is None or self._preparations or self.holdings.has_modules:
+        if self._presence is None or self._has_optimizer or self.holdings.has_modules:
             return False
         # torch.distributed.checkpoint makes a step without a learning rate, to create the state.
         groups = [group for group in optimizer.param_groups if float(group.get("lr", 1.0))]
         stepped = {id(parameter) for group in groups for parameter in group["params"]}
         modules = self.comparison.modules().values()
-        return any(id(it) in stepped for module in modules for it in module.parameters())
+        return any(id(weight) in stepped for module in modules for weight in module.parameters())
 
     def _contribution(self, is_of_backward: bool) -> tuple[Contribution, Reduction | None]:
         """Return what this rank tells the others about the samples that it drew for the step.
 
         The second value has the details for each source of samples, or is None with fewer than two.
         """
-        drawn, of_sources = self.samples.contribution(is_of_backward=is_of_backward)
-        return self.uneven_passes.weighed(drawn), of_sources
+        drawn, source_headers = self.samples.contribution(is_of_backward=is_of_backward)
+        return self.uneven_passes.with_current_weight(drawn), source_headers
 
     # ---- between steps
 
@@ -753,7 +755,7 @@ class Engine:
         copies = self.holdings.copies_of_all()
         siblings = None if copies is None else copies.siblings
         # The others do not expect a group that has missed the last step and has joined again.
-        is_expected = self._step_made == self.known_step()
+        is_expected = self._last_step_taken_part_in == self.known_step()
         members = self._main_rank.last_members if is_expected else ()
         listeners = self._listeners if is_expected else ()
         evaluation = Evaluation(
@@ -762,7 +764,7 @@ class Engine:
         buffers = EvaluationBuffers(self.comparison.modules() if runs_modules else {})
         with buffers.restored_afterwards():
             if copies is not None:
-                buffers.take_first_ranks(copies)
+                buffers.copy_from_rank_0(copies)
             self.is_evaluating = runs_modules
             try:
                 total = evaluation.run(batches, measure, buffers)
@@ -814,6 +816,10 @@ class Engine:
         return self._stepper
 
     @property
+    def _has_optimizer(self) -> bool:
+        return bool(self._preparations)
+
+    @property
     def is_running(self) -> bool:
         return self._presence is not None
 
@@ -844,7 +850,7 @@ class Engine:
 
     def current_step(self) -> int:
         """Return the job's step. If the script has an optimizer, join the job to learn it."""
-        if self._presence is not None and not self.has_begun and self._preparations:
+        if self._presence is not None and not self.has_begun and self._has_optimizer:
             self.be_in_step()
         return self.known_step()
 
@@ -877,7 +883,7 @@ class Engine:
     @property
     def is_alone(self) -> bool:
         """Whether no other group contributes to the current step."""
-        return len(self.stepper.drawn_among().members) == 1
+        return len(self.stepper.current_beginning().members) == 1
 
     def members(self) -> tuple[tuple[str, ...], str]:
         """Return the groups that share the samples out, in rank order, and this group.
@@ -886,7 +892,7 @@ class Engine:
         the step, even if one has died since. A group that runs along is not in the list. It returns
         the last member's name as its own, so that its script makes as many passes as that member's.
         """
-        begun = self.stepper.drawn_among()
+        begun = self.stepper.current_beginning()
         me = begun.members[-1] if begun.is_partial else begun.member
         return tuple(map(str, begun.members)), str(me)
 
@@ -929,7 +935,7 @@ class Engine:
 
     # ---- the engine's own part of the state that a joiner takes over
 
-    def _save_own(self) -> dict[str, object]:
+    def _state_dict(self) -> dict[str, object]:
         return {
             "batches_committed": self.batches_committed,
             "comparison": self.comparison.state_dict(),
@@ -942,7 +948,7 @@ class Engine:
             "makes_optional": self._stepper is None or self._stepper.makes_optional,
         }
 
-    def _load_own(self, state: dict[str, Any]) -> None:
+    def _load_state_dict(self, state: dict[str, Any]) -> None:
         self.comparison.load_state_dict(state["comparison"])
         self.holdings.state_replaced()
         self._turns.load_state_dict(state["turns"])

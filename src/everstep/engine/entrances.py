@@ -18,16 +18,16 @@ import sys
 from types import CodeType, FrameType
 from typing import Any
 
-from everstep.core.member.replica import HELD_BACK_MAX
+from everstep.core.member.replica import JOINER_WAIT_STEPS_MAX
 
 # The next entrance is predicted only if the last iterations, up to this many, were equally long.
 LENGTHS_KEPT = 3
 # At most this many call stacks of `current_step()` are recorded as a loop's condition.
-PLACES_MAX = 16
+STACKS_MAX = 16
 # The maximum number of times that a joiner leaves again because it was let in between entrances.
 DECLINES_MAX = 3
 
-_Place = tuple[tuple[CodeType, int], ...]
+_Stack = tuple[tuple[CodeType, int], ...]
 
 
 class _Passage(enum.Enum):
@@ -47,19 +47,19 @@ class Entrances:
 
     def __init__(self) -> None:
         self._passage = _Passage.NOTHING
-        # The script has called `current_step()` from these places before its first forward pass.
-        self._conditions: set[_Place] = set()
+        # The call stacks of `current_step()` before the script's first forward pass.
+        self._condition_stacks: set[_Stack] = set()
         # The script has made neither a forward pass with gradients nor a step yet.
-        self._is_at_top = True
+        self._is_before_first_pass = True
         # Whether this process's first step began at an entrance. It is None until that step's vote.
-        self._has_entrance: bool | None = None
-        # How many steps each of the last iterations had, and how many came since the last entrance.
-        self._lengths: list[int] = []
-        self._since = 0
+        self._loop_has_entrance: bool | None = None
+        # How many steps each of the last iterations had.
+        self._iteration_lengths: list[int] = []
+        self._steps_since_entrance = 0
         # This script has begun the current step without the entrance that its other steps have.
-        self._is_between = False
-        # The value of `_is_between` on the member from which this group last took the state over.
-        self._were_others_between = False
+        self._began_mid_iteration = False
+        # The same, for the member from which this group last took the state over.
+        self._donor_began_mid_iteration = False
         self._declines = 0
 
     def is_condition(self) -> bool:
@@ -67,24 +67,24 @@ class Entrances:
 
         Once the step has begun at an entrance, later calls in that step do not count.
         """
-        if self._is_at_top:
-            if len(self._conditions) < PLACES_MAX:
-                self._conditions.add(_place_of_call())
+        if self._is_before_first_pass:
+            if len(self._condition_stacks) < STACKS_MAX:
+                self._condition_stacks.add(_current_stack())
             return True
-        if self._passage is _Passage.ENTERED or not self._conditions:
+        if self._passage is _Passage.ENTERED or not self._condition_stacks:
             return False
-        return _place_of_call() in self._conditions
+        return _current_stack() in self._condition_stacks
 
-    def passed(self) -> None:
+    def note_entrance(self) -> None:
         """Note that the script is at an entrance, and has reduced nothing since the last vote."""
         if self._passage is _Passage.NOTHING:
             self._passage = _Passage.ENTERED
         elif self._passage is _Passage.FORWARD:
             self._passage = _Passage.FORWARD_THEN_ENTRANCE
 
-    def forward(self) -> None:
+    def note_forward(self) -> None:
         """Note that a forward pass with gradients begins."""
-        self._is_at_top = False
+        self._is_before_first_pass = False
         if self._passage is _Passage.NOTHING:
             self._passage = _Passage.FORWARD
         elif self._passage is _Passage.FORWARD_THEN_ENTRANCE:
@@ -92,9 +92,13 @@ class Entrances:
 
     def step_begins(self) -> None:
         """Note that the step begins here. A joiner may copy the state now."""
-        is_passed = self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_ENTRANCE)
-        # `_lengths` is empty until the script has completed its first iteration.
-        self._is_between = bool(self._has_entrance and self._lengths) and not is_passed
+        # `_iteration_lengths` is empty until the script has completed its first iteration.
+        expects_entrance = bool(self._loop_has_entrance and self._iteration_lengths)
+        self._began_mid_iteration = expects_entrance and not self._has_passed_entrance
+
+    @property
+    def _has_passed_entrance(self) -> bool:
+        return self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_ENTRANCE)
 
     def declines_entry(self) -> bool:
         """Return whether this joiner should leave the quorum again, and enter at another step.
@@ -102,9 +106,9 @@ class Entrances:
         The members may have let it in before an extra backward pass that only some steps have. Its
         own script would then stay one pass behind theirs.
         """
-        were_between = self._were_others_between
-        self._were_others_between = False
-        if not were_between or self._declines >= DECLINES_MAX:
+        was_mid_iteration = self._donor_began_mid_iteration
+        self._donor_began_mid_iteration = False
+        if not was_mid_iteration or self._declines >= DECLINES_MAX:
             return False
         self._declines += 1
         return True
@@ -113,26 +117,29 @@ class Entrances:
         """Count the step that is about to be voted on."""
         has_entered = self._passage is _Passage.ENTERED
         self._passage = _Passage.NOTHING
-        self._is_at_top = False
-        self._is_between = False
-        if self._has_entrance is None:
-            self._has_entrance = has_entered
+        self._is_before_first_pass = False
+        self._began_mid_iteration = False
+        if self._loop_has_entrance is None:
+            self._loop_has_entrance = has_entered
         if not has_entered:
-            self._since += 1
+            self._steps_since_entrance += 1
             return
-        if self._since:
-            self._lengths = [*self._lengths, self._since][-LENGTHS_KEPT:]
-        self._since = 1
+        if self._steps_since_entrance:
+            self._iteration_lengths = [*self._iteration_lengths, self._steps_since_entrance][
+                -LENGTHS_KEPT:
+            ]
+        self._steps_since_entrance = 1
 
     @property
     def _steps_to_entrance(self) -> int | None:
         """How many more steps come before the next entrance, or None if that is not known."""
-        if not self._has_entrance or len(set(self._lengths)) != 1:
+        if not self._loop_has_entrance or len(set(self._iteration_lengths)) != 1:
             return None
-        length = self._lengths[0]
-        # Nothing is predicted if this iteration is already longer than the last ones, or if an
-        # iteration has HELD_BACK_MAX steps or more, which is the longest that a joiner waits.
-        return length - self._since if self._since <= length < HELD_BACK_MAX else None
+        length = self._iteration_lengths[0]
+        # A joiner would not wait for the end of such a long iteration.
+        if length >= JOINER_WAIT_STEPS_MAX:
+            return None
+        return length - self._steps_since_entrance if self._steps_since_entrance <= length else None
 
     def ends_iteration(self) -> bool | None:
         """Return whether the next step begins an iteration, or None if the entrances do not tell.
@@ -140,25 +147,30 @@ class Entrances:
         It is None if every step has an entrance, since a GAN may draw a batch for each optimizer.
         """
         steps = self._steps_to_entrance
-        return None if steps is None or self._lengths[0] == 1 else steps == 0
+        if steps is None or self._iteration_lengths[0] == 1:
+            return None
+        return steps == 0
 
     @property
-    def is_ahead(self) -> bool:
+    def is_entrance_ahead(self) -> bool:
         """Whether the script is expected to pass an entrance before it computes its next step."""
-        is_passed = self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_ENTRANCE)
-        return self._steps_to_entrance == 0 and not is_passed
+        return self._steps_to_entrance == 0 and not self._has_passed_entrance
 
     def state_dict(self) -> dict[str, object]:
-        return {"lengths": self._lengths, "since": self._since, "is_between": self._is_between}
+        return {
+            "lengths": self._iteration_lengths,
+            "since": self._steps_since_entrance,
+            "is_between": self._began_mid_iteration,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the counts of a group at the same place in its loop. Release 0.2.0 sends none."""
-        self._lengths = list(state.get("lengths", ()))
-        self._since = state.get("since", 0)
-        self._were_others_between = state.get("is_between", False)
+        self._iteration_lengths = list(state.get("lengths", ()))
+        self._steps_since_entrance = state.get("since", 0)
+        self._donor_began_mid_iteration = state.get("is_between", False)
 
 
-def _place_of_call() -> _Place:
+def _current_stack() -> _Stack:
     """Return the current line of each function on the stack.
 
     The innermost line is not enough: a helper may be called from the condition and from elsewhere.

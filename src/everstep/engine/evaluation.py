@@ -41,32 +41,32 @@ from everstep.core.member.partial import Setback
 from everstep.core.member.replica_events import StepAside
 from everstep.core.messages import Activity
 from everstep.core.types import MemberId, host_and_port
-from everstep.engine.evaluation_buffers import Digests, EvaluationBuffers, differing
+from everstep.engine.evaluation_buffers import Digests, EvaluationBuffers, differing_keys
 from everstep.engine.presence import Presence
 from everstep.engine.siblings import Siblings
 from everstep.errors import ConfigError, StepInterrupted
 
 # The interval at which a wait checks whether a member has gone.
-LOOK_S = 0.05
+POLL_INTERVAL_S = 0.05
 # The timeout of a request to a store.
-BRING_S = 10.0
+STORE_TIMEOUT_S = 10.0
 # The timeout for another member's sums is this factor times the duration of this group's own share,
 # but at least SHARE_TIMEOUT_S.
 SHARE_TIMEOUT_FACTOR = 5.0
 SHARE_TIMEOUT_S = 60.0
 # A listener steps aside if the others have not begun the evaluation after this time. The time
 # doubles whenever that happens, since their scripts may always take longer to get there.
-LISTENER_PATIENCE_S = 2.0
+LISTENER_TIMEOUT_S = 2.0
 # Buffers travel in pieces of this size, which a store accepts.
 PIECE_BYTES = 192 << 10
 # All keys of evaluations begin with this.
-_KEYS = "evaluation "
+_KEY_PREFIX = "evaluation "
 _EVALUATES_ALONE = (
     "its script calls manager.evaluate(), and the others have not done so within {:g} s. If a "
     "count of the script's own decides when to evaluate, let manager.current_step() decide"
 )
-# `like` copies these settings of a DataLoader. They do not depend on which batches it loads.
-_KEPT = (
+# These settings of a DataLoader do not depend on which batches it loads.
+_COPIED_SETTINGS = (
     "num_workers",
     "collate_fn",
     "pin_memory",
@@ -116,7 +116,6 @@ class Evaluation:
     ) -> None:
         """`members` have made the last step. `name` is the same on all of them, and is unique.
 
-        `presence` keeps this process in the job, and holds its state as a member (`replica`).
         `settle` makes this member enter the new quorum after a failure. `copies` connects the ranks
         of this group, if each holds the whole model. `listeners` only receive the result.
         `times_stepped_aside` counts the earlier evaluations in which this process was alone.
@@ -132,14 +131,17 @@ class Evaluation:
         if self._me not in (*members, *listeners):
             members = (self._me,)
             listeners = ()
-        # The first `_shares` of these members have a share each. The rest are the listeners.
+        # The members with a share come first, and then the listeners. Below, a member's *number* is
+        # its index in this tuple.
         self._members = (*members, *listeners)
-        self._shares = len(members)
-        # A member's *number* is its index in `_members`. `_rank` is this member's number, and not
-        # the rank of this process within its group.
-        self._rank = self._members.index(self._me)
+        self._share_count = len(members)
+        self._own_number = self._members.index(self._me)
         # The numbers of the members whose shares did not arrive.
         self._missing: list[int] = []
+
+    @property
+    def _is_listener(self) -> bool:
+        return self._own_number >= self._share_count
 
     def run(
         self, loader: Iterable[Any], measure: Callable[[Any], Any], buffers: EvaluationBuffers
@@ -160,7 +162,7 @@ class Evaluation:
 
         def evaluate(number: int) -> Share:
             first = number
-            stride = self._shares
+            stride = self._share_count
             if self._copies is not None:
                 first += stride * self._copies.rank
                 stride *= self._copies.size
@@ -171,8 +173,8 @@ class Evaluation:
             )
             return Share(order, *self._sum(batches, measure))
 
-        shares = self._shares_of_living(evaluate, Share(order), buffers)
-        for number, member in enumerate(self._members[: self._shares]):
+        shares = self._evaluate_and_exchange(evaluate, Share(order), buffers)
+        for number, member in enumerate(self._members[: self._share_count]):
             if number not in shares:
                 _warn_of_missing(member)
                 self._missing.append(number)
@@ -181,12 +183,12 @@ class Evaluation:
                 raise ConfigError(
                     f"group {member.replica_id} evaluates other batches: give all the same loader"
                 )
-        every = [shares[number] for number in range(self._shares)]
+        all_shares = [shares[number] for number in range(self._share_count)]
         if self._copies is not None:
-            every = self._of_all_ranks(self._copies, every)
+            all_shares = self._gather_from_ranks(self._copies, all_shares)
         totals = [
             torch.tensor(share.sums, dtype=torch.float64, device="cpu").view(share.shape)
-            for share in every
+            for share in all_shares
             if share.sums
         ]
         if not totals:
@@ -199,56 +201,60 @@ class Evaluation:
         Return None if this member has shared the work with nobody, and so has learned nothing. A
         member whose share has arrived is never lost: it may have left because it has finished.
         """
-        if self._shares == 1 or self._rank >= self._shares:
+        if self._share_count == 1 or self._is_listener:
             return None
-        if self._is_gone(self._rank):
+        if self._is_gone(self._own_number):
             return False
-        return all(it in self._missing and not self._is_alive(it) for it in range(self._rank))
+        earlier = range(self._own_number)
+        return all(number in self._missing and not self._is_alive(number) for number in earlier)
 
-    def _shares_of_living(
+    def _evaluate_and_exchange(
         self, evaluate: Callable[[int], Share], empty: Share, buffers: EvaluationBuffers
     ) -> dict[int, Share]:
         """Evaluate this member's share. Return it, and the others' shares that arrive in time."""
         if len(self._members) == 1:
-            return {self._rank: evaluate(self._rank)}
-        is_listener = self._rank >= self._shares
-        if not is_listener:
+            return {self._own_number: evaluate(self._own_number)}
+        if not self._is_listener:
             # Tell the listeners that the evaluation has begun, without waiting for them.
-            self._swap("begun", b"", range(self._shares, len(self._members)), 0.0)
+            self._exchange_bytes(
+                "begun", b"", range(self._share_count, len(self._members)), timeout_s=0.0
+            )
         elif not self._await_beginning():
-            return self._of_whole_group({})
+            return self._shares_on_all_ranks({})
         # Ranks that each hold a part of the model have no way to agree on a retry.
         may_try_again = self._copies is not None or self._presence.group_size == 1
         shares: dict[int, Share] = {}
         # `source` is the member that sends its buffers. The loop repeats only if that one fails.
-        for source in range(self._shares):
+        for source in range(self._share_count):
             began_at = time.monotonic()
             has_buffers = self._share_buffers(source, buffers)
             waited_s = time.monotonic() - began_at
-            own = empty if is_listener else evaluate(self._rank)
+            own = empty if self._is_listener else evaluate(self._own_number)
             own = msgspec.structs.replace(own, has_buffers=has_buffers)
             took_s = time.monotonic() - began_at - waited_s
             timeout_s = max(SHARE_TIMEOUT_S - waited_s, SHARE_TIMEOUT_FACTOR * took_s)
-            if is_listener:
+            if self._is_listener:
                 # A listener has no share to time, so it uses the timeout of a collective. The wait
                 # for a member ends earlier if its sums arrive, or if it leaves the quorum.
                 timeout_s = self._presence.replica.config.collective_timeout_s
-            shares = {self._rank: own} | self._exchange(own, timeout_s)
-            have_buffers = [it.has_buffers for peer, it in shares.items() if peer < self._shares]
+            shares = {self._own_number: own} | self._exchange_shares(own, timeout_s)
+            have_buffers = [
+                share.has_buffers for number, share in shares.items() if number < self._share_count
+            ]
             # Were all shares evaluated with the same buffers? That always holds for a single share.
-            are_alike = len(have_buffers) < 2 or all(have_buffers)
-            if are_alike or source in shares or not may_try_again:
+            used_same_buffers = len(have_buffers) < 2 or all(have_buffers)
+            if used_same_buffers or source in shares or not may_try_again:
                 break
             # The source has died before all had its buffers. The next member takes its place.
             # The changed name gives the retry its own keys in the stores.
             self._name += "'"
-        return self._of_whole_group(shares)
+        return self._shares_on_all_ranks(shares)
 
-    def _of_whole_group(self, shares: dict[int, Share]) -> dict[int, Share]:
+    def _shares_on_all_ranks(self, shares: dict[int, Share]) -> dict[int, Share]:
         """Leave out the shares that another rank lacks, if the ranks hold parts of the model."""
-        missing = [number for number in range(self._shares) if number not in shares]
+        missing = [number for number in range(self._share_count) if number not in shares]
         if self._copies is None:
-            missing = self._missing_on_a_rank(missing)
+            missing = self._missing_on_any_rank(missing)
         return {number: share for number, share in shares.items() if number not in missing}
 
     def _sum(
@@ -281,11 +287,11 @@ class Evaluation:
             may_step_aside = presence.replica.is_partial and presence.group_rank == 0
         timeout_s = SHARE_TIMEOUT_S
         if may_step_aside:
-            timeout_s = min(timeout_s, LISTENER_PATIENCE_S * 2**self.times_stepped_aside)
+            timeout_s = min(timeout_s, LISTENER_TIMEOUT_S * 2**self.times_stepped_aside)
         deadline = time.monotonic() + timeout_s
-        have_begun = self._swap("begun", b"", range(self._shares), timeout_s)
-        # `_swap` also returns early, and without a value, if the other member has announced the
-        # beginning and disconnected before this one arrived.
+        have_begun = self._exchange_bytes("begun", b"", range(self._share_count), timeout_s)
+        # `_exchange_bytes` also returns early, without a value, if the other member has announced
+        # the beginning and disconnected before this one arrived.
         if have_begun or time.monotonic() < deadline:
             return True
         if may_step_aside and self._quorum is not None:
@@ -296,61 +302,67 @@ class Evaluation:
 
     def _share_buffers(self, source: int, buffers: EvaluationBuffers) -> bool:
         """Send the buffers if this member is `source`, else receive them. False if none arrive."""
-        if not len(buffers) or self._rank >= self._shares:
+        if not len(buffers) or self._is_listener:
             return True
-        is_source = self._rank == source
-        peers = range(self._shares) if is_source else [source]
+        is_source = self._own_number == source
+        peers = range(self._share_count) if is_source else [source]
         own = buffers.digests()
-        answers = self._swap("digests", msgspec.msgpack.encode(own), peers, SHARE_TIMEOUT_S)
+        answers = self._exchange_bytes(
+            "digests", msgspec.msgpack.encode(own), peers, SHARE_TIMEOUT_S
+        )
         for peer, answer in answers.items():
-            keys = differing(own, msgspec.msgpack.decode(answer, type=Digests))
+            keys = differing_keys(own, msgspec.msgpack.decode(answer, type=Digests))
             size = buffers.size_of(keys)
             content = buffers.content(keys) if is_source else b""
             pieces = []
             for start in range(0, size, PIECE_BYTES):
                 piece = content[start : start + PIECE_BYTES]
-                came = self._swap(f"buffers {start}", piece, [peer], SHARE_TIMEOUT_S)
-                if not came:
+                received = self._exchange_bytes(f"buffers {start}", piece, [peer], SHARE_TIMEOUT_S)
+                if not received:
                     break
-                pieces.append(came[peer])
+                pieces.append(received[peer])
             if not is_source and sum(map(len, pieces)) == size:
-                buffers.take(keys, b"".join(pieces))
+                buffers.overwrite(keys, b"".join(pieces))
                 return True
         return is_source
 
-    def _exchange(self, own: Share, timeout_s: float) -> dict[int, Share]:
+    def _exchange_shares(self, own: Share, timeout_s: float) -> dict[int, Share]:
         """Return the shares of all other members that are alive and come in time."""
         everybody = range(len(self._members))
-        answers = self._swap("shares", msgspec.msgpack.encode(own), everybody, timeout_s)
-        return {peer: msgspec.msgpack.decode(it, type=Share) for peer, it in answers.items()}
+        answers = self._exchange_bytes("shares", msgspec.msgpack.encode(own), everybody, timeout_s)
+        return {
+            peer: msgspec.msgpack.decode(answer, type=Share) for peer, answer in answers.items()
+        }
 
-    def _swap(
+    def _exchange_bytes(
         self, subject: str, value: bytes, peers: Iterable[int], timeout_s: float
     ) -> dict[int, bytes]:
         """Send `value` to `peers`, and return their values that arrive within `timeout_s`."""
         found: dict[int, bytes] = {}
         with contextlib.ExitStack() as stack:
-            meetings = {}
+            all_gathers = {}
             for number in peers:
                 # At least one of the two must have a share: two listeners exchange nothing.
-                has_share = min(number, self._rank) < self._shares
-                if number != self._rank and has_share and not self._is_gone(number):
-                    first, second = sorted((number, self._rank))
+                has_share = min(number, self._own_number) < self._share_count
+                if number != self._own_number and has_share and not self._is_gone(number):
+                    first, second = sorted((number, self._own_number))
                     # The key includes the rank, since each rank of a group has its own exchange.
                     name = f"{subject} {self._presence.rank_prefix} {first} {second}"
-                    own_place = 0 if self._rank == first else 1
-                    meetings[number] = self._meet(stack, first, name, own_place, 2, value)
+                    own_place = 0 if self._own_number == first else 1
+                    all_gathers[number] = self._start_all_gather(
+                        stack, first, name, own_place, size=2, value=value
+                    )
             self._presence.timekeeper.mark(Activity.WAITING)
             stack.callback(self._presence.timekeeper.mark, Activity.COMPUTING)
             deadline = time.monotonic() + timeout_s
-            for number, take in meetings.items():
+            for number, finish in all_gathers.items():
                 # Do not wait for a listener: it had time to arrive while this member evaluated.
-                if values := take(number, deadline if number < self._shares else 0.0):
-                    their_place = 0 if number < self._rank else 1
+                if values := finish(number, deadline if number < self._share_count else 0.0):
+                    their_place = 0 if number < self._own_number else 1
                     found[number] = values[their_place]
         return found
 
-    def _of_all_ranks(self, copies: Siblings, own: list[Share]) -> list[Share]:
+    def _gather_from_ranks(self, copies: Siblings, own: list[Share]) -> list[Share]:
         """Return the shares of every rank's part. Raises ConfigError if their batches differ."""
         found = [
             share
@@ -367,14 +379,13 @@ class Evaluation:
     def _settle_after_failure(self) -> None:
         """Enter the new quorum if a failure has come in the middle of a step.
 
-        The member that this one waits for may be blocked until then. `is_settled` is false while
-        this member has not finished entering its quorum.
+        The member that this one waits for may be blocked until then.
         """
         if len(self._members) > 1 and not self._presence.replica.is_settled:
             self._settle()
             self._presence.timekeeper.mark(Activity.WAITING)
 
-    def _missing_on_a_rank(self, missing: list[int]) -> list[int]:
+    def _missing_on_any_rank(self, missing: list[int]) -> list[int]:
         """Return the shares that any rank of this group lacks.
 
         Each rank holds a part of the model, so all must evaluate the same batches: their forward
@@ -385,40 +396,40 @@ class Evaluation:
         if size == 1:
             return missing
         with contextlib.ExitStack() as stack:
-            take = self._meet(
-                stack, self._rank, "ranks", place, size, msgspec.msgpack.encode(missing)
+            finish = self._start_all_gather(
+                stack, self._own_number, "ranks", place, size, msgspec.msgpack.encode(missing)
             )
             # This needs no deadline: a rank that dies ends its whole group.
-            every = take(self._rank, math.inf)
+            values = finish(self._own_number, math.inf)
         lacking: set[int] = set()
-        for value in every:
+        for value in values:
             lacking.update(msgspec.msgpack.decode(value, type=list[int]))
         # If the all-gather has failed, `lacking` is empty, and only this rank's own list is known.
         return sorted(lacking or missing)
 
-    def _meet(
+    def _start_all_gather(
         self, stack: contextlib.ExitStack, host: int, name: str, place: int, size: int, value: bytes
     ) -> Callable[[int, float], list[bytes]]:
         """Begin an all-gather of `value` among `size` parties, in the store of the member `host`.
 
-        Return a function `take(awaited member, deadline)`. It waits for the others, and returns all
+        Return a function `finish(awaited, deadline)`. It waits for the others, and returns all
         values in the order of their `place`, or an empty list if the all-gather has failed.
         """
-        key = f"{_KEYS}{self._name} {name}"
+        key = f"{_KEY_PREFIX}{self._name} {name}"
         try:
             client = self._connect(host)
             stack.callback(client.close)
-            client.bring(key, place, size, value, BRING_S)
+            client.bring(key, place, size, value, STORE_TIMEOUT_S)
         except (StepInterrupted, TimeoutError):
             return lambda *_: []
 
-        def take(awaited: int, deadline: float) -> list[bytes]:
+        def finish(awaited: int, deadline: float) -> list[bytes]:
             with contextlib.suppress(StepInterrupted):
-                if self._comes(awaited, client, deadline):
-                    return client.take(key, size, BRING_S)
+                if self._wait_for_value(awaited, client, deadline):
+                    return client.take(key, size, STORE_TIMEOUT_S)
             return []
 
-        return take
+        return finish
 
     def _connect(self, host: int) -> StoreClient:
         """Connect to the store of the member `host`. Raises StepInterrupted if that is gone."""
@@ -427,14 +438,14 @@ class Evaluation:
             raise StepInterrupted("the member is not in the quorum")
         address = host_and_port(self._quorum.members[rank].store)
         return connect_store(
-            address, lambda: self._is_gone(host), token=self._presence.token, keys=_KEYS
+            address, lambda: self._is_gone(host), token=self._presence.token, keys=_KEY_PREFIX
         )
 
-    def _comes(self, number: int, client: StoreClient, deadline: float) -> bool:
+    def _wait_for_value(self, number: int, client: StoreClient, deadline: float) -> bool:
         """Wait for the member's value. Return False if the member is gone or late."""
         poll = select.poll()
         poll.register(client.fileno(), select.POLLIN)
-        while not poll.poll(LOOK_S * 1000):
+        while not poll.poll(POLL_INTERVAL_S * 1000):
             self._presence.check()
             if self._is_gone(number) or time.monotonic() >= deadline:
                 return False
@@ -445,8 +456,7 @@ class Evaluation:
         """Return whether that member, or this one, has left the quorum."""
         with self._presence.changed:
             replica = self._presence.replica
-            # A member that has left a job which goes on is *drained*. It keeps its last quorum,
-            # while the others have entered a new one.
+            # A member that has left keeps its last quorum, while the others have entered a new one.
             is_drained = replica.has_left and replica.others_stay
             quorum = replica.quorum
             return is_drained or quorum is None or not quorum.is_member(self._members[number])
@@ -467,8 +477,8 @@ class Evaluation:
 
 def like(loader: Any, batches: Iterable[list[int]]) -> DataLoader[Any]:
     """Return a DataLoader like this one, for these batches of indices into its dataset."""
-    same = {name: getattr(loader, name) for name in _KEPT}
-    return DataLoader(loader.dataset, batch_sampler=batches, **same)
+    settings = {name: getattr(loader, name) for name in _COPIED_SETTINGS}
+    return DataLoader(loader.dataset, batch_sampler=batches, **settings)
 
 
 def indices_of(loader: Any) -> list[list[int]] | None:

@@ -34,7 +34,7 @@ class EvaluationBuffers:
                     text = f"{name} {place.name} {values.shape} {values.dtype}"
                     self._buffers[xxhash.xxh3_64_intdigest(text.encode())] = values
         # The values that this rank had, for each buffer that may have been overwritten.
-        self._own: dict[int, torch.Tensor] = {}
+        self._originals: dict[int, torch.Tensor] = {}
 
     def __len__(self) -> int:
         return len(self._buffers)
@@ -45,15 +45,15 @@ class EvaluationBuffers:
             yield
         finally:
             # Restore in reverse. If two names share a tensor, only the first clone is the original.
-            for key, own in reversed(self._own.items()):
-                self._buffers[key].copy_(own)
+            for key, original in reversed(self._originals.items()):
+                self._buffers[key].copy_(original)
 
-    def take_first_ranks(self, copies: Copies) -> None:
+    def copy_from_rank_0(self, copies: Copies) -> None:
         """Overwrite the buffers with those of this group's rank 0, which `copies` broadcasts.
 
         All ranks of the group call this.
         """
-        self._keep_own(self._buffers)
+        self._save_originals(self._buffers)
         copies.share(list(self._buffers.values()))
 
     def digests(self) -> Digests:
@@ -66,9 +66,9 @@ class EvaluationBuffers:
         on_host = (self._buffers[key].cpu().contiguous() for key in keys)
         return b"".join(bytes_of(values) for values in on_host)
 
-    def take(self, keys: Sequence[int], content: bytes) -> None:
+    def overwrite(self, keys: Sequence[int], content: bytes) -> None:
         """Overwrite these buffers with the bytes that `content(keys)` gave on another member."""
-        self._keep_own(keys)
+        self._save_originals(keys)
         start = 0
         for buffer in (self._buffers[key] for key in keys):
             part = bytearray(content[start : start + buffer.nbytes])
@@ -78,12 +78,12 @@ class EvaluationBuffers:
                 values = torch.frombuffer(part, dtype=torch.uint8)
                 buffer.copy_(values.view(buffer.dtype).view(buffer.shape))
 
-    def _keep_own(self, keys: Iterable[int]) -> None:
+    def _save_originals(self, keys: Iterable[int]) -> None:
         for key in keys:
-            if key not in self._own:
-                self._own[key] = self._buffers[key].clone()
+            if key not in self._originals:
+                self._originals[key] = self._buffers[key].clone()
 
 
-def differing(one: Digests, other: Digests) -> list[int]:
+def differing_keys(one: Digests, other: Digests) -> list[int]:
     """Return the sorted keys of the buffers that both members have, but with different values."""
     return sorted(key for key in one.keys() & other.keys() if one[key] != other[key])

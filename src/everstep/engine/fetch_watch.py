@@ -17,52 +17,54 @@ from everstep.errors import (
 )
 from everstep.recovery import FetchReport
 
-# The progress of a fetch is reported at this interval.
-LOOK_S = 0.25
+REPORT_INTERVAL_S = 0.25
+_FIRST_LINE_CHARS_MAX = 200
 
 
 @contextlib.contextmanager
-def watched(
-    first: RecoveryReport,
-    names: Mapping[str, str],
+def reporting_progress(
+    template: RecoveryReport,
+    donor_names: Mapping[str, str],
     fetch: FetchReport,
-    show: Callable[[RecoveryReport], object],
+    publish: Callable[[RecoveryReport], object],
 ) -> Iterator[None]:
     """Report the progress of the fetch that runs in this block.
 
-    `show` is called at the start, a few times a second on another thread, and at the end. Each
-    report is a copy of `first` with the current figures from `fetch`. `names` maps the key of each
-    donor (a member that sends the state) in `fetch` to the donor's name.
+    `publish` is called at the start, a few times a second on another thread, and at the end. Each
+    report is a copy of `template` with the current figures from `fetch`. `donor_names` maps the key
+    of each donor in `fetch` to the donor's name.
     """
     began_at = time.monotonic()
     is_over = threading.Event()
 
-    def look(outcome: RecoveryOutcome = RecoveryOutcome.FETCHING, detail: str = "") -> None:
+    def publish_progress(
+        outcome: RecoveryOutcome = RecoveryOutcome.FETCHING, detail: str = ""
+    ) -> None:
         seconds = time.monotonic() - began_at
         # These are the donors that the fetch has stopped using. Another thread may add to them.
         lost = dict(fetch.lost)
         done_bytes = fetch.done_bytes
         report = msgspec.structs.replace(
-            first,
+            template,
             outcome=outcome,
             detail=detail[:DETAIL_CHARS_MAX],
             done_bytes=done_bytes,
             total_bytes=fetch.total_bytes,
             bytes_per_s=round(done_bytes / seconds) if seconds > 0 else 0,
             seconds=seconds,
-            donors=tuple(name for url, name in names.items() if url not in lost),
+            donors=tuple(name for url, name in donor_names.items() if url not in lost),
             retries=fetch.retries,
             digest_errors=fetch.digest_errors,
             # The transport is named only once some donor has sent bytes.
-            transport=first.transport if fetch.bytes_from else "",
+            transport=template.transport if fetch.bytes_from else "",
         )
-        show(report)
+        publish(report)
 
     def watch() -> None:
-        while not is_over.wait(LOOK_S):
-            look()
+        while not is_over.wait(REPORT_INTERVAL_S):
+            publish_progress()
 
-    show(msgspec.structs.replace(first, donors=tuple(names.values()), transport=""))
+    publish(msgspec.structs.replace(template, donors=tuple(donor_names.values()), transport=""))
     watcher = threading.Thread(target=watch, name="everstep-fetch-watch", daemon=True)
     watcher.start()
     outcome = RecoveryOutcome.DONE
@@ -77,9 +79,9 @@ def watched(
     finally:
         is_over.set()
         watcher.join()
-        look(outcome, detail)
+        publish_progress(outcome, detail)
 
 
 def first_line(error: BaseException) -> str:
     """Return the beginning of an error's text, short enough to send to the lighthouse."""
-    return str(error).partition("\n")[0][:200]
+    return str(error).partition("\n")[0][:_FIRST_LINE_CHARS_MAX]

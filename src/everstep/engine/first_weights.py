@@ -21,7 +21,7 @@ from everstep.core.member.replica_events import LookForDonor
 from everstep.core.messages import Activity, Donor
 from everstep.engine.background_fetch import BackgroundFetch
 from everstep.engine.comparison import Comparison
-from everstep.engine.lending import roles_of, standing_key
+from everstep.engine.lending import pre_join_key, roles_of
 from everstep.engine.live_state import LiveState
 from everstep.engine.presence import Presence
 from everstep.errors import GroupDrained, StateMismatch
@@ -30,11 +30,11 @@ from everstep.recovery.arrival import TensorsOfRegion
 from everstep.recovery.pieces import Pieces
 
 # A model up to this size is not fetched ahead. The members send all of it when the group enters.
-AT_ONCE_BYTES = 256 << 10
+SMALL_STATE_BYTES = 256 << 10
 # The timeout for the lighthouse to name a donor. Without an answer, the group just joins.
-ANSWER_S = 2.0
+ANSWER_TIMEOUT_S = 2.0
 # During the fetch, the lighthouse is asked at this interval whether the donor still trains.
-ASK_AGAIN_S = 0.25
+DONOR_CHECK_INTERVAL_S = 0.25
 TRIES_MAX = 3
 
 
@@ -49,18 +49,18 @@ class FirstWeights:
         self._thread = threading.current_thread()
         # The registered modules as the hook has seen them last, and all their submodules.
         self._modules: dict[str, torch.nn.Module] = {}
-        self._parts: set[torch.nn.Module] = set()
+        self._submodules: set[torch.nn.Module] = set()
         self._has_tried = False
         # The early fetch has completed, though its pieces are from different steps.
-        self.have_come = False
+        self.is_fetched = False
         # Some of this process's tensors have been overwritten.
         self.has_written = False
         # Fetched values of tensors that the script has not created yet, such as an optimizer's.
-        self.spare: dict[TensorsOfRegion, torch.Tensor] = {}
+        self.unplaced_tensors: dict[TensorsOfRegion, torch.Tensor] = {}
 
     def watch_forward_passes(self) -> None:
         """If the job is running, have the first forward pass fetch the weights."""
-        if self._ask().addresses:
+        if self._ask_for_donor().addresses:
             # Scripts also call submodules directly, and only a global hook sees those calls.
             self._hook = register_module_forward_pre_hook(self._before_forward)
 
@@ -70,13 +70,13 @@ class FirstWeights:
             self._hook = None
 
     def before_joining(self) -> None:
-        """Fetch the state now, if the job is running and the state exceeds AT_ONCE_BYTES."""
+        """Fetch the state now, if the job is running and the state exceeds SMALL_STATE_BYTES."""
         self.stop_watching()
-        if self._has_tried or not self._ask().addresses:
+        if self._has_tried or not self._ask_for_donor().addresses:
             return
-        own = self._state.save()
-        if _bytes_in(own) > AT_ONCE_BYTES:
-            self._fetch(own)
+        own_state = self._state.save()
+        if _bytes_in(own_state) > SMALL_STATE_BYTES:
+            self._fetch(own_state)
 
     @untraced
     def _before_forward(self, module: torch.nn.Module, _: object) -> None:
@@ -85,44 +85,49 @@ class FirstWeights:
         modules = self._comparison.modules()
         if modules != self._modules:
             self._modules = modules
-            self._parts = {part for registered in modules.values() for part in registered.modules()}
-        if module in self._parts:
+            self._submodules = {
+                part for registered in modules.values() for part in registered.modules()
+            }
+        if module in self._submodules:
             self.stop_watching()
             # Save only the modules. An optimizer searches for its schedulers when it is first
             # saved, and the script may not have created them yet.
             self._fetch(self._state.save_parts(modules))
 
-    def _fetch(self, own: dict[str, object]) -> None:
+    def _fetch(self, own_state: dict[str, object]) -> None:
         """Fetch from the donor that the lighthouse names, if any. Try up to TRIES_MAX times."""
         self._has_tried = True
         timekeeper = self._presence.timekeeper
         timekeeper.mark(Activity.RECOVERING)
         with timekeeper.section("state"):
             for _ in range(TRIES_MAX):
-                donor = self._ask()
-                if not donor.addresses or self._fetch_from(donor, own):
+                donor = self._ask_for_donor()
+                if not donor.addresses or self._fetch_from(donor, own_state):
                     break
         timekeeper.mark(Activity.STARTING)
 
-    def _fetch_from(self, donor: Donor, own: dict[str, object]) -> bool:
+    def _fetch_from(self, donor: Donor, own_state: dict[str, object]) -> bool:
         """Fetch the state from this donor. Return False if that failed and is worth a retry."""
         presence = self._presence
         assert isinstance(presence.transport, HttpTransport)
         started_at = time.monotonic()
-        # `pieces` receives the state into our own tensors. The lambda selects all of its chunks.
+        # `pieces` receives all chunks of the state into our own tensors.
         pieces = Pieces(
-            own,
+            own_state,
             roles_of(self._comparison),
             lambda it: range(it.chunk_count),
-            spare=self.spare,
+            spare=self.unplaced_tensors,
         )
         address = donor.addresses[presence.group_rank]
         presence.log.info("fetching the weights from=%s, which trains on", donor.name)
-        fetch = BackgroundFetch(presence.transport.read(address, standing_key(presence), pieces))
+        fetch = BackgroundFetch(presence.transport.read(address, pre_join_key(presence), pieces))
         fetch.start()
         try:
             # Wait until the fetch ends, or until the lighthouse no longer names this donor.
-            while not fetch.has_ended(ASK_AGAIN_S) and self._ask(otherwise=donor) == donor:
+            while (
+                not fetch.has_ended(DONOR_CHECK_INTERVAL_S)
+                and self._ask_for_donor(default=donor) == donor
+            ):
                 pass
         finally:
             fetch.stop()
@@ -132,29 +137,33 @@ class FirstWeights:
             # A StateMismatch is not an error yet, and no reason to retry. The state is checked
             # again when the group joins, after its script has registered everything.
             return isinstance(fetch.error, StateMismatch)
-        self.spare.update(pieces.new_regions())
+        self.unplaced_tensors.update(pieces.new_regions())
         self._state.load_parts(fetch.state, self._comparison.modules())
-        self.have_come = True
+        self.is_fetched = True
         sent = sum(pieces.report.bytes_from.values())
         took_ms = (time.monotonic() - started_at) * 1e3
         presence.log.info("fetched the weights sent=%d fetch_ms=%.1f", sent, took_ms)
         return True
 
-    def _ask(self, otherwise: Donor | None = None) -> Donor:
-        """Ask the lighthouse for a donor. After ANSWER_S without an answer, return `otherwise`.
+    def _ask_for_donor(self, default: Donor | None = None) -> Donor:
+        """Ask the lighthouse for a donor. Without a timely answer, return `default`.
 
         A Donor without addresses means that there is nobody to fetch from.
         """
         presence = self._presence
         replica = presence.replica
         with presence.changed:
-            named = replica.donors_named
+            answers_before = replica.donors_named
             presence.feed(LookForDonor())
-            has_come = presence.changed.wait_for(lambda: replica.donors_named > named, ANSWER_S)
+            has_answer = presence.changed.wait_for(
+                lambda: replica.donors_named > answers_before, ANSWER_TIMEOUT_S
+            )
             presence.check()
             if replica.has_left:
                 raise GroupDrained
-            return replica.donor if has_come else otherwise or Donor()
+            if has_answer:
+                return replica.donor
+            return default or Donor()
 
 
 def _bytes_in(value: object) -> int:

@@ -1,11 +1,7 @@
 """The Presence of the leader and of the followers in a replica group of several ranks.
 
-A Presence connects one process to the job (presence.py). The leader is rank 0 of the group, and the
-other ranks are its followers. The *siblings* of a rank are all other ranks of its group. Only the
-leader has a *link*, a connection to the lighthouse.
-
-Each rank has a state machine, `_replica`. `feed` and `_driver` give it events, and carry out what
-it returns. `changed` is the machine's lock, and is notified whenever the machine may have changed.
+A Presence connects one process to the job (presence.py). Only the leader, rank 0, has a link to the
+lighthouse. Each follower has a *channel* to the leader instead, which has a thread of its own.
 
 The group fails as a whole (docs/protocol.md). When a rank ends without leaving, the others at once
 abort their collectives and raise GroupFailed in the script. The leader closes its link, so that the
@@ -55,11 +51,11 @@ from everstep.settings.config import ManagerSettings
 
 # This is added to the connect timeout when the ranks wait for each other at the start, because they
 # import, build and load at different speeds.
-MEET_S = 60.0
+STARTUP_MARGIN_S = 60.0
 # The timeout of one request to the ranks' store. A follower retries after it.
-ASK_S = 2.0
+STORE_TIMEOUT_S = 2.0
 # A rank that leaves the job waits this long for the other ranks to leave too.
-LEAVE_S = 60.0
+LEAVE_TIMEOUT_S = 60.0
 # After its group has failed, the script has this long to end by itself.
 EXIT_GRACE_S = 5.0
 # A long wait is cut into slices, so that Python runs signal handlers in between.
@@ -86,7 +82,6 @@ def make_presence(settings: ManagerSettings, replica: ReplicaConfig, host: str |
 class RankPresence(Presence):
     """What the leader's presence and the followers' have in common."""
 
-    # The *channel* is the connection between the leader and its followers. It has its own thread.
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
     # The grace period of a request to leave. It is None once the channel's thread has passed it on.
@@ -102,7 +97,8 @@ class RankPresence(Presence):
             return address_towards(self._settings.lighthouse)
         store = self._settings.group.store
         if store is not None:
-            return address_towards(f"http://{store[0]}:{store[1]}")
+            host, port = store
+            return address_towards(f"http://{host}:{port}")
         return "127.0.0.1"
 
     # ---- where the ranks find their leader
@@ -112,13 +108,13 @@ class RankPresence(Presence):
         """The torch Store in which the leader publishes its address for the followers."""
         group = self._settings.group
         if group.store is not None:
-            timeout = datetime.timedelta(seconds=ASK_S)
+            timeout = datetime.timedelta(seconds=STORE_TIMEOUT_S)
             if group.hosts_store and group.rank == 0:
                 return leaders_store(*group.store, timeout)
             # Allow a long time to connect: the process that hosts the store for the agent must
             # import torch and query the DNS first.
-            patience = datetime.timedelta(seconds=MEET_S)
-            store = TCPStore(*group.store, timeout=patience, wait_for_workers=False)
+            connect_timeout = datetime.timedelta(seconds=STARTUP_MARGIN_S)
+            store = TCPStore(*group.store, timeout=connect_timeout, wait_for_workers=False)
             store.set_timeout(timeout)
             return store
         if torch.distributed.is_initialized():
@@ -130,11 +126,11 @@ class RankPresence(Presence):
         )
 
     @property
-    def _entry_name(self) -> str:
+    def _leader_entry(self) -> str:
         """The key under which the leader publishes its address in the store of the ranks."""
         return f"everstep/{self._settings.group.namespace}/{self._settings.replica_group_id}"
 
-    def _key(self, secret: str) -> bytes:
+    def _auth_key(self, secret: str) -> bytes:
         """Return the key that authenticates the connections among this group's ranks.
 
         It contains the group's name, since an address may belong to another group's leader.
@@ -147,13 +143,13 @@ class RankPresence(Presence):
         After a restart, the store may still have the previous leader's entry.
         """
         try:
-            address, secret, store = self._store_of_ranks.get(self._entry_name).decode().split()
+            address, secret, store = self._store_of_ranks.get(self._leader_entry).decode().split()
         except RuntimeError as error:  # includes torch's DistStoreError
             raise TimeoutError(f"the leader has published no address: {str(error)[:200]}") from None
-        self._leaders_store = store, self._key(secret)
-        return (*host_and_port(address), self._key(secret))
+        self._leaders_store = store, self._auth_key(secret)
+        return (*host_and_port(address), self._auth_key(secret))
 
-    def _meet_siblings(self, store: str, key: bytes) -> None:
+    def _connect_siblings(self, store: str, key: bytes) -> None:
         """Set up the exchange among this group's ranks, through the store that the leader hosts."""
         self.siblings = Siblings(
             self,
@@ -175,10 +171,10 @@ class RankPresence(Presence):
         with self.changed:
             while not is_reached():
                 self.check()
-                left = deadline - time.monotonic()
-                if left <= 0:
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0:
                     return False
-                self.changed.wait(min(left, WAIT_SLICE_S))
+                self.changed.wait(min(remaining_s, WAIT_SLICE_S))
         return True
 
     @property
@@ -188,10 +184,10 @@ class RankPresence(Presence):
     def _leave(self, reason: str) -> None:
         """Wait until every rank has left. Then the leader sends Goodbye for the group."""
         self.feed(Leave(reason, self.has_finished))
-        if not self._wait_until(lambda: self._has_everyone_left, LEAVE_S):
+        if not self._wait_until(lambda: self._has_everyone_left, LEAVE_TIMEOUT_S):
             raise GroupFailed(
                 "the other ranks of this replica group were not done "
-                f"within {LEAVE_S:g} s of this one"
+                f"within {LEAVE_TIMEOUT_S:g} s of this one"
             )
 
     def ask_to_leave(self, grace_s: float) -> None:
@@ -202,7 +198,7 @@ class RankPresence(Presence):
         self._asked_grace_s = grace_s
 
     # ---- on the thread of the channel, which connects the leader and its followers
-    def _take_message(self, message: FromRank | ToFollower | None = None) -> None:
+    def _feed_from_channel(self, message: FromRank | ToFollower | None = None) -> None:
         """Feed the state machine this rank's request to leave, if any, and then the message."""
         assert self._driver is not None
         grace_s = self._asked_grace_s
@@ -222,13 +218,12 @@ class RankPresence(Presence):
             if self._error is not None:
                 return
             self._error = GroupFailed(f"this replica group has failed: {detail}")
-            # `group` is the process group with the other replica groups. `_fetch` is a transfer of
-            # state to this rank, if one is under way.
+            # `group` is the process group with the other replica groups.
             self.group.abort(EVERY_QUORUM)
             if self.siblings is not None:
                 self.siblings.abort()
-            if self._fetch is not None:
-                self._fetch.abort()
+            if self._current_fetch is not None:
+                self._current_fetch.abort()
             self.changed.notify_all()
         self.log.error(
             "replica group failed cause=%s; this process ends; "
@@ -258,14 +253,14 @@ class LeaderPresence(RankPresence):
 
     def _start(self) -> None:
         secret = secrets.token_hex(16)
-        self._channel = GroupServer(self.group_size, self._key(secret), self)
+        self._channel = GroupServer(self.group_size, self._auth_key(secret), self)
         address = self._channel.listen(self._own_host())
-        self._siblings_store = HostedStore(self._own_host(), self._key(secret))
+        self._siblings_store = HostedStore(self._own_host(), self._auth_key(secret))
         store = self._siblings_store.address
-        self._meet_siblings(store, self._key(secret))
+        self._connect_siblings(store, self._auth_key(secret))
         # The secret is published in the store, so only a process that can read it may connect.
-        self._store_of_ranks.set(self._entry_name, f"{address} {secret} {store}")
-        missing = self._channel.wait_complete(self._settings.connect_timeout_s + MEET_S)
+        self._store_of_ranks.set(self._leader_entry, f"{address} {secret} {store}")
+        missing = self._channel.wait_complete(self._settings.connect_timeout_s + STARTUP_MARGIN_S)
         if missing:
             raise GroupFailed(
                 f"ranks {missing} of this replica group did not come; "
@@ -273,14 +268,14 @@ class LeaderPresence(RankPresence):
             )
         # The lighthouse is told the agent's name for each rank ("" without an agent), and the
         # versions of Everstep that the ranks run.
-        workers = (self._worker, *self._channel.workers())
+        workers = (self._worker_name, *self._channel.workers())
         releases = tuple(sorted({*self._config.releases, *self._channel.releases}))
         self._config = dataclasses.replace(
             self._config, workers=workers if any(workers) else (), releases=releases
         )
         super()._start()
 
-    def _machine(self, config: ReplicaConfig) -> Leader:
+    def _make_machine(self, config: ReplicaConfig) -> Leader:
         return Leader(config, self.group_size, time.monotonic())
 
     @property
@@ -288,17 +283,17 @@ class LeaderPresence(RankPresence):
         assert isinstance(self._replica, Leader)
         return self._replica
 
-    def begin_batch(self) -> Beginning:
+    def begin_attempt(self) -> Beginning:
         with self.changed:
-            self.run(lambda _: self.leader.begin_batch())
+            self.run(lambda _: self.leader.begin_attempt())
             return self.leader.beginning()
 
-    def agree(self, outcome: Outcome) -> Outcome:
+    def agree_on_outcome(self, outcome: Outcome) -> Outcome:
         """Tell the followers how this attempt at a step has ended, and return that outcome."""
-        self.run(lambda _: self.leader.end_batch(outcome))
+        self.run(lambda _: self.leader.end_attempt(outcome))
         return outcome
 
-    def _tell(self, message: object) -> None:
+    def _send_to_ranks(self, message: object) -> None:
         assert self._channel is not None
         assert isinstance(message, ToFollower)
         self._channel.send(message)
@@ -322,7 +317,7 @@ class LeaderPresence(RankPresence):
 
     def on_rank(self, rank: int, message: ToLeader) -> None:
         if self._driver is not None:
-            self._take_message(FromRank(rank, message))
+            self._feed_from_channel(FromRank(rank, message))
         elif isinstance(message, RankDid) and isinstance(message.event, AskToLeave):
             # The machine does not exist yet, so the request is kept for it.
             self._asked_grace_s = message.event.grace_s
@@ -345,22 +340,22 @@ class FollowerPresence(RankPresence):
 
     def _start(self) -> None:
         if self._settings.lighthouse is not None:
-            self.own_recovery = self._open_servers(self._own_host())
-        self._begin(self._config)
-        self._channel = GroupClient(self.group_rank, self, self._worker)
-        timeout_s = self._settings.connect_timeout_s + MEET_S
+            self.recovery_address = self._open_servers(self._own_host())
+        self._start_machine(self._config)
+        self._channel = GroupClient(self.group_rank, self, self._worker_name)
+        timeout_s = self._settings.connect_timeout_s + STARTUP_MARGIN_S
         try:
             self._channel.connect(self._locate_leader, timeout_s)
         except OSError as error:
             raise GroupFailed(
                 f"the leader (rank 0) of this replica group was not found: {error}"
             ) from error
-        self._meet_siblings(*self._leaders_store)
+        self._connect_siblings(*self._leaders_store)
         # A view is the leader's state, which it sends to the followers on every change.
         if not self._wait_until(lambda: self.follower.has_view, 2 * timeout_s):
             raise GroupFailed("the leader (rank 0) of this replica group never joined the job")
 
-    def _machine(self, config: ReplicaConfig) -> Follower:
+    def _make_machine(self, config: ReplicaConfig) -> Follower:
         return Follower(config)
 
     @property
@@ -368,19 +363,19 @@ class FollowerPresence(RankPresence):
         assert isinstance(self._replica, Follower)
         return self._replica
 
-    def begin_batch(self) -> Beginning:
+    def begin_attempt(self) -> Beginning:
         with self.changed:
-            return self.follower.begin_batch()
+            return self.follower.begin_attempt()
 
-    def agree(self, outcome: Outcome) -> Outcome:  # noqa: ARG002
+    def agree_on_outcome(self, outcome: Outcome) -> Outcome:  # noqa: ARG002
         """Wait for the leader's outcome and return it. This rank's own does not count."""
         with self.changed:
-            while (told := self.follower.end_batch()) is None:
+            while (leaders_outcome := self.follower.end_attempt()) is None:
                 self.check()
                 self.changed.wait(WAIT_SLICE_S)
-            return told
+            return leaders_outcome
 
-    def _tell(self, message: object) -> None:
+    def _send_to_ranks(self, message: object) -> None:
         if self._channel is not None:
             assert isinstance(message, ToLeader)
             self._channel.send(message)
@@ -389,11 +384,11 @@ class FollowerPresence(RankPresence):
 
     def beat(self) -> tuple[RankBeat, float]:
         """Return this rank's heartbeat for the leader, and the seconds until the next one."""
-        self._take_message()
+        self._feed_from_channel()
         return self.follower.beat(time.monotonic()), self.follower.beat_after_s
 
     def on_leader(self, message: ToFollower) -> None:
-        self._take_message(message)
+        self._feed_from_channel(message)
         if isinstance(message, GroupEnds) and not self._has_everyone_left:
             self._fail_group(message.detail)
 

@@ -57,15 +57,16 @@ class Contribution:
         return tuple(vars(self).values())
 
 
-# memoryview knows the matrix's types by these letters.
-_TYPE_CODES = {torch.float32: "f", torch.float64: "d", torch.int64: "q"}
+# array and memoryview know the matrix's types by these letters.
+_INT64 = "q"
+_TYPE_CODES = {torch.float32: "f", torch.float64: "d", torch.int64: _INT64}
 _COLUMNS = len(dataclasses.fields(Contribution))
 # Column indices. The columns from _SLOTS on describe how much a member has drawn.
 _SLOT = 1
 _SLOTS = 2
 _WEIGHT = 5
 ROW_NUMBERS = _COLUMNS * _LIMBS
-_NONSENSE = "the step header's sum holds numbers that no member writes"
+_INVALID_SUM = "the step header's sum holds numbers that no member writes"
 
 
 class Contributions(Mapping[MemberId, Contribution]):
@@ -98,18 +99,18 @@ class Contributions(Mapping[MemberId, Contribution]):
         return self._by_member[member]
 
     @functools.cached_property
-    def _columns(self) -> torch.Tensor:
+    def _matrix(self) -> torch.Tensor:
         """The matrix, with the dimensions member, column and limb."""
         numbers = torch.frombuffer(bytearray(self._content), dtype=self._dtype)
         lowest, highest = (float(number) for number in torch.aminmax(numbers))
         # The comparison is negated so that a NaN fails it, too.
         if not (lowest >= 0 and highest <= _LIMB_MASK):
-            raise RemoteProtocolError(_NONSENSE)
+            raise RemoteProtocolError(_INVALID_SUM)
         return numbers.long().view(len(self), _COLUMNS, _LIMBS)
 
     @functools.cached_property
     def _by_member(self) -> dict[MemberId, Contribution]:
-        rows = self._columns.tolist() if self._members else []
+        rows = self._matrix.tolist() if self._members else []
         return {member: _contribution(row) for member, row in zip(self._members, rows, strict=True)}
 
     def common(self, shards: int) -> Contribution | None:
@@ -132,22 +133,23 @@ class Contributions(Mapping[MemberId, Contribution]):
         numbers = array.array(code, self._content)
         row = numbers[:ROW_NUMBERS]
         if not all(0 <= number <= _LIMB_MASK for number in row):
-            raise RemoteProtocolError(_NONSENSE)
+            raise RemoteProtocolError(_INVALID_SUM)
         limbs = list(map(int, row))
         first = _contribution([limbs[at : at + _LIMBS] for at in range(0, ROW_NUMBERS, _LIMBS)])
-        # The last condition ensures that each slot fits into its lowest limb, the only one that is
-        # set below.
-        if first.slot >= shards or first.slots != shards * len(self) or first.slots > _LIMB_MASK:
+        if first.slot >= shards or first.slots != shards * len(self):
+            return None
+        # Each slot must fit into its lowest limb, the only one that is set below.
+        if first.slots > _LIMB_MASK:
             return None
         # Repeat the first row for every member, with a slot that rises by `shards` from row to row.
-        alike = row * len(self)
-        alike[_SLOT * _LIMBS :: ROW_NUMBERS] = array.array(
+        expected = row * len(self)
+        expected[_SLOT * _LIMBS :: ROW_NUMBERS] = array.array(
             code, range(first.slot, first.slots, shards)
         )
         # The digests of the members' samples always differ, so leave them out of the comparison.
         for limb in range(_LIMBS):
-            alike[limb::ROW_NUMBERS] = numbers[limb::ROW_NUMBERS]
-        return first if alike.tobytes() == self._content else None
+            expected[limb::ROW_NUMBERS] = numbers[limb::ROW_NUMBERS]
+        return first if expected.tobytes() == self._content else None
 
     @functools.cached_property
     def scale(self) -> float:
@@ -159,10 +161,10 @@ class Contributions(Mapping[MemberId, Contribution]):
         # Sum the members' weights. A weight is small, so only its lowest limb is read.
         total = sum(numbers[_WEIGHT * _LIMBS :: ROW_NUMBERS])
         if not 0 <= total <= _LIMB_MASK * len(self):
-            raise RemoteProtocolError(_NONSENSE)
+            raise RemoteProtocolError(_INVALID_SUM)
         return len(self) / total if total else 1.0
 
-    def after(self, earlier: "Contributions") -> "Contributions":
+    def with_lost_members(self, earlier: "Contributions") -> "Contributions":
         """Return these contributions, and those of members that have died since `earlier`.
 
         `earlier` comes from a previous backward pass of this step, in which the samples of those
@@ -172,18 +174,22 @@ class Contributions(Mapping[MemberId, Contribution]):
             return self
         # The living come first, and keep their newest rows.
         rows = {**self, **earlier, **self}
-        content = array.array("q", [limb for row in rows.values() for limb in _limbs(*row.columns)])
+        content = array.array(
+            _INT64, [limb for row in rows.values() for limb in _to_limbs(*row.columns)]
+        )
         return Contributions(tuple(rows), content.tobytes())
 
     def shares(self) -> bytes:
         """Return a digest of who has drawn how much. All ranks of a group must have the same."""
-        return xxhash.xxh3_64_digest(bytes_of(self._columns[:, _SLOTS:].contiguous()))
+        return xxhash.xxh3_64_digest(bytes_of(self._matrix[:, _SLOTS:].contiguous()))
 
 
 def _contribution(columns: list[list[int]]) -> Contribution:
-    return Contribution(
-        *(sum(limb << LIMB_BITS * i for i, limb in enumerate(limbs)) for limbs in columns)
-    )
+    return Contribution(*map(_from_limbs, columns))
+
+
+def _from_limbs(limbs: list[int]) -> int:
+    return sum(limb << (LIMB_BITS * index) for index, limb in enumerate(limbs))
 
 
 class StepHeader:
@@ -196,7 +202,7 @@ class StepHeader:
     def __init__(self, own: Contribution, *, is_of_backward: bool = False) -> None:
         self.is_of_backward = is_of_backward
         self.is_weightless = own.weight == 0
-        self._own = array.array("q", _limbs(*own.columns))
+        self._own_row = array.array(_INT64, _to_limbs(*own.columns))
         # This holds the matrix if the header is a reduction of its own.
         self._rows: torch.Tensor
         self._members: tuple[MemberId, ...] = ()
@@ -209,9 +215,8 @@ class StepHeader:
     def write(self, room: torch.Tensor, quorum: Quorum, rank: int) -> None:
         """Write the matrix into `room`, which has ROW_NUMBERS elements for each member."""
         self._members = quorum.member_ids
-        # Begin with all zeros. Type "q" is int64, which takes 8 bytes.
-        rows = array.array("q", bytes(8 * ROW_NUMBERS * len(quorum.members)))
-        rows[rank * ROW_NUMBERS : (rank + 1) * ROW_NUMBERS] = self._own
+        rows = array.array(_INT64, [0]) * (ROW_NUMBERS * len(quorum.members))
+        rows[rank * ROW_NUMBERS : (rank + 1) * ROW_NUMBERS] = self._own_row
         upload(room, torch.frombuffer(rows, dtype=torch.int64))
 
     def read(self, room: torch.Tensor) -> None:
@@ -246,22 +251,23 @@ class StepHeader:
         return xxhash.xxh3_128_digest(self._digest + made_by)
 
 
-def gathered(headers: Sequence[StepHeader]) -> Contributions:
+def merge_headers(headers: Sequence[StepHeader]) -> Contributions:
     """Merge the contributions in a step's headers. A header that is not yet reduced adds none.
 
     A reduction that the script issues itself may have a header too. A member that has died after
     such a reduction, and before its gradients were reduced, has trained on nothing. So only the
     headers of backward passes count, if there are any.
     """
-    found = Contributions()
-    for header in [it for it in headers if it.is_of_backward] or headers:
-        found = header.contributions.after(found)
-    return found
+    of_backward = [header for header in headers if header.is_of_backward]
+    merged = Contributions()
+    for header in of_backward or headers:
+        merged = header.contributions.with_lost_members(merged)
+    return merged
 
 
-def _limbs(*columns: int) -> list[int]:
+def _to_limbs(*columns: int) -> list[int]:
     return [
-        column >> shift & _LIMB_MASK
+        (column >> shift) & _LIMB_MASK
         for column in columns
         for shift in range(0, LIMB_BITS * _LIMBS, LIMB_BITS)
     ]

@@ -9,9 +9,9 @@ and a wrong guess would overwrite their weights. So the wrapper's argument `rank
     other names or shapes on another rank                   parts
     `--replica-groups auto`                                 copies
     no torch.distributed at the first forward pass          copies: parts would need it
-    else                                                    in doubt
+    else                                                    unclear
 
-A module in doubt is treated as parts. If its weights turn out to differ between the ranks, a
+An unclear module is treated as parts. If its weights turn out to differ between the ranks, a
 warning is logged, because the script may be training a separate model on each rank by mistake.
 """
 
@@ -38,9 +38,9 @@ from everstep.errors import ConfigError
 from everstep.monitor import agent_notes
 from everstep.settings.worker_environment import Grouping, grouping
 
-# The ranks compare the modules in doubt when this process has committed these numbers of steps.
+# The ranks compare the unclear modules when this process has committed these numbers of steps.
 # Once is not enough: equal seeds and a learning rate that starts at 0 hide a difference at first.
-DOUBT_AFTER_STEPS = (1, 2, 3, 10, 100)
+COMPARE_AFTER_STEPS = (1, 2, 3, 10, 100)
 
 _MAY_BE_SEVERAL_MODELS = (
     "the {size} ranks of this replica group have different weights in {names}, and Everstep "
@@ -62,7 +62,7 @@ class Holding(enum.Enum):
 
     COPIES = "copies"
     PARTS = "parts"
-    IN_DOUBT = "in doubt"
+    UNCLEAR = "unclear"
 
 
 @dataclasses.dataclass
@@ -71,7 +71,7 @@ class _Held:
 
     module: torch.nn.Module
     # The holding that follows from the argument `ranks` or from the module's type, or None.
-    said: Holding | None
+    declared: Holding | None
     # Copies begin with the buffers of rank 0, unless the script has said otherwise.
     shares_buffers: bool = True
     # None until the ranks have decided.
@@ -80,7 +80,7 @@ class _Held:
     @property
     def looks_like_copies(self) -> bool:
         """Whether the module counts as a copy, provided that all ranks have the same shapes."""
-        known = self.holding or self.said
+        known = self.holding or self.declared
         if known is not None:
             return known is Holding.COPIES
         # AUTOMATIC means that the agent has chosen the groups, as with `--replica-groups auto`.
@@ -98,8 +98,7 @@ class Holdings:
         # has one rank, or if the Manager is not running.
         self._copies: Copies | None = None
         self._is_one_world = False
-        # Whether the modules in doubt are still to be compared (`_compare_in_doubt`).
-        self._may_doubt = False
+        self._must_compare_unclear = False
         self._commits = 0
 
     def start(self, siblings: Siblings | None, *, is_one_world: bool) -> None:
@@ -110,7 +109,7 @@ class Holdings:
         """
         self._is_one_world = is_one_world
         self._copies = None if siblings is None else Copies(siblings, self._comparison.another())
-        self._may_doubt = siblings is not None and siblings.size <= MEMBERS_MAX
+        self._must_compare_unclear = siblings is not None and siblings.size <= MEMBERS_MAX
         self._commits = 0
         for held in self._held.values():
             held.holding = None
@@ -126,8 +125,8 @@ class Holdings:
         If it is already certain that the ranks hold copies, they are made equal at once, as by
         torch's DDP: the script may derive a target network or an average from them next.
         """
-        held = self._held[name] = _Held(module, _said(ranks, module), shares_buffers)
-        if held.said is not None or grouping() is Grouping.AUTOMATIC:
+        held = self._held[name] = _Held(module, _declared_holding(ranks, module), shares_buffers)
+        if held.declared is not None or grouping() is Grouping.AUTOMATIC:
             self.copies_of(name)
 
     @property
@@ -169,7 +168,7 @@ class Holdings:
 
     def ask_for_groups(self) -> None:
         """Have the agent restart the workers as replica groups, if they can only hold copies."""
-        has_parts = any(held.said is Holding.PARTS for held in self._held.values())
+        has_parts = any(held.declared is Holding.PARTS for held in self._held.values())
         if self._is_one_world and not has_parts and not dist.is_initialized():
             start_again_as_groups()
 
@@ -185,14 +184,14 @@ class Holdings:
         self._commits += 1
         if any(held.holding is Holding.COPIES for held in self._held.values()):
             self._copies.compare(step)
-        if self._may_doubt and self._commits in DOUBT_AFTER_STEPS:
-            self._compare_in_doubt(self._copies.siblings)
+        if self._must_compare_unclear and self._commits in COMPARE_AFTER_STEPS:
+            self._compare_unclear(self._copies.siblings)
 
     def _add_registered(self) -> None:
         """If no module is wrapped, add the registered ones: such a script averages by itself."""
         if not self._held:
             for name, module in self._comparison.modules().items():
-                self._held[name] = _Held(module, _said(None, module))
+                self._held[name] = _Held(module, _declared_holding(None, module))
 
     def _decide(self, name: str, held: _Held, copies: Copies) -> Holding:
         """Decide what the ranks hold of this module, and make copies equal.
@@ -201,19 +200,19 @@ class Holdings:
         pipeline get here one after another.
         """
         if not held.looks_like_copies:
-            return held.said or Holding.IN_DOUBT
+            return held.declared or Holding.UNCLEAR
         self.ask_for_groups()
         siblings = copies.siblings
-        shapes = siblings.gather(_shapes_of([held.module]))
-        other = next((rank for rank, theirs in enumerate(shapes) if theirs != shapes[0]), None)
-        if other is not None and held.said is None:
+        shapes = siblings.gather(_digest_of_shapes([held.module]))
+        odd_rank = next((rank for rank, digest in enumerate(shapes) if digest != shapes[0]), None)
+        if odd_rank is not None and held.declared is None:
             return Holding.PARTS
-        if other is not None:
+        if odd_rank is not None:
             raise ConfigError(
-                f"ranks='copies', but {name!r} has other names or shapes on rank {other} than on "
-                "rank 0: build it alike on all ranks, or write ranks='parts'"
+                f"ranks='copies', but {name!r} has other names or shapes on rank {odd_rank} than "
+                "on rank 0: build it alike on all ranks, or write ranks='parts'"
             )
-        if held.said is None and grouping() is Grouping.AUTOMATIC and siblings.rank == 0:
+        if held.declared is None and grouping() is Grouping.AUTOMATIC and siblings.rank == 0:
             log.warning(_TAKEN_FOR_COPIES, name, siblings.size)
         copies.add(name, held.module)
         self._make_equal(held, copies)
@@ -230,29 +229,34 @@ class Holdings:
         if copies.make_equal(held.module):
             copies.share(self._comparison.optimizer_state(held.module))
 
-    def _compare_in_doubt(self, siblings: Siblings) -> None:
-        """Warn if the modules in doubt have equal shapes on all ranks, but different weights.
+    def _compare_unclear(self, siblings: Siblings) -> None:
+        """Warn if the unclear modules have equal shapes on all ranks, but different weights.
 
         A rank without such a module takes part, too, since the others may have one.
         """
         self._add_registered()
-        in_doubt = {
+        unclear = {
             name: held.module
             for name, held in self._held.items()
-            if (held.holding or held.said) in (None, Holding.IN_DOUBT)
+            if (held.holding or held.declared) in (None, Holding.UNCLEAR)
         }
-        shapes = _shapes_of(in_doubt.values())
-        weights = digest_of_all(it for module in in_doubt.values() for it in module.parameters())
-        found = siblings.gather(shapes + weights.to_bytes(8, "little"))
-        self._may_doubt = bool(in_doubt) and all(theirs.startswith(shapes) for theirs in found)
-        if self._may_doubt and len(set(found)) > 1:
-            self._may_doubt = False
-            names = ", ".join(map(repr, in_doubt))
+        shapes = _digest_of_shapes(unclear.values())
+        weights = digest_of_all(
+            weight for module in unclear.values() for weight in module.parameters()
+        )
+        answers = siblings.gather(shapes + weights.to_bytes(8, "little"))
+        self._must_compare_unclear = bool(unclear) and all(
+            answer.startswith(shapes) for answer in answers
+        )
+        do_weights_differ = len(set(answers)) > 1
+        if self._must_compare_unclear and do_weights_differ:
+            self._must_compare_unclear = False
+            names = ", ".join(map(repr, unclear))
             text = _MAY_BE_SEVERAL_MODELS.format(size=siblings.size, names=names)
-            _warn_now_and_last(text, siblings.rank)
+            _warn_now_and_at_end(text, siblings.rank)
 
 
-def _said(ranks: str | None, module: torch.nn.Module) -> Holding | None:
+def _declared_holding(ranks: str | None, module: torch.nn.Module) -> Holding | None:
     """Return the holding that follows from `ranks` or from the module itself, or None.
 
     Raises ConfigError if `ranks` is unknown, or contradicts the module.
@@ -268,7 +272,7 @@ def _said(ranks: str | None, module: torch.nn.Module) -> Holding | None:
         holding = Holding.PARTS
         why = "DTensors, FSDP or torch's DDP in it"
     elif has_parameters_of_each_rank(module):
-        holding = Holding.IN_DOUBT
+        holding = Holding.UNCLEAR
         why = "parameters that torch's DDP is told to ignore"
     else:
         return None if ranks is None else Holding.COPIES
@@ -280,7 +284,7 @@ def _said(ranks: str | None, module: torch.nn.Module) -> Holding | None:
     return holding
 
 
-def _warn_now_and_last(text: str, rank: int) -> None:
+def _warn_now_and_at_end(text: str, rank: int) -> None:
     """Log the warning now, and again when the job ends: a line in the first steps scrolls away."""
     # The agent prints this text when all workers have ended. If it cannot, rank 0 does so at exit.
     is_left_with_agent = agent_notes.leave_last_line(text)
@@ -290,7 +294,7 @@ def _warn_now_and_last(text: str, rank: int) -> None:
             atexit.register(sys.stderr.write, f"everstep: {text}\n")
 
 
-def _shapes_of(modules: Iterable[torch.nn.Module]) -> bytes:
+def _digest_of_shapes(modules: Iterable[torch.nn.Module]) -> bytes:
     """Return a digest of the parameters' names, shapes and dtypes."""
     described = [
         (name, tuple(parameter.shape), parameter.dtype)

@@ -41,20 +41,20 @@ def parameters_in_order(module: torch.nn.Module) -> list[torch.nn.Parameter]:
     # Here a unit is the parameters that one FSDP2 module reduces together. The first list takes the
     # parameters that are outside of all FSDP2 modules.
     units: list[list[torch.nn.Parameter]] = [[]]
-    _collect(module, units[0], units)
+    _collect_fsdp_units(module, units[0], units)
     return list(dict.fromkeys(parameter for unit in units for parameter in unit))
 
 
-def _collect(
+def _collect_fsdp_units(
     module: torch.nn.Module, unit: list[torch.nn.Parameter], units: list[list[torch.nn.Parameter]]
 ) -> None:
     """Add the module's parameters to `unit`. Each FSDP2 module appends a new unit to `units`."""
-    if _is_a(module, "FSDPModule"):
+    if _is_fsdp_instance(module, "FSDPModule"):
         unit = []
         units.append(unit)
     unit.extend(module.parameters(recurse=False))
     for child in module.children():
-        _collect(child, unit, units)
+        _collect_fsdp_units(child, unit, units)
 
 
 def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:
@@ -64,31 +64,28 @@ def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:
     CPUOffloadPolicy, however, some versions of torch call the hooks while the gradient is still
     being copied to the CPU.
     """
-    if (
-        fsdp2_parts(module)
-        and torch.cuda.is_available()
-        and not all(p.is_cuda for p in module.parameters())
-    ):
+    may_offload = count_fsdp2_modules(module) > 0 and torch.cuda.is_available()
+    if may_offload and not all(parameter.is_cuda for parameter in module.parameters()):
         return True
     return any(
-        isinstance(part, torch.nn.parallel.DistributedDataParallel)
-        or _is_a(part, "FullyShardedDataParallel")
-        for part in module.modules()
+        isinstance(submodule, torch.nn.parallel.DistributedDataParallel)
+        or _is_fsdp_instance(submodule, "FullyShardedDataParallel")
+        for submodule in module.modules()
     )
 
 
-def fsdp2_parts(module: torch.nn.Module) -> int:
+def count_fsdp2_modules(module: torch.nn.Module) -> int:
     """Count the modules within this one, itself included, that `fully_shard` was called on."""
-    return sum(_is_a(part, "FSDPModule") for part in module.modules())
+    return sum(_is_fsdp_instance(submodule, "FSDPModule") for submodule in module.modules())
 
 
 def spans_ranks(module: torch.nn.Module) -> bool:
     """Return whether the module works across the ranks by itself: DTensors, FSDP, torch's DDP."""
     return any(map(is_sharded, module.parameters())) or any(
-        isinstance(part, torch.nn.parallel.DistributedDataParallel)
-        or _is_a(part, "FullyShardedDataParallel")
-        or _is_a(part, "FSDPModule")
-        for part in module.modules()
+        isinstance(submodule, torch.nn.parallel.DistributedDataParallel)
+        or _is_fsdp_instance(submodule, "FullyShardedDataParallel")
+        or _is_fsdp_instance(submodule, "FSDPModule")
+        for submodule in module.modules()
     )
 
 
@@ -103,10 +100,10 @@ def has_parameters_of_each_rank(module: torch.nn.Module) -> bool:
 
 def is_tensor_parallel(module: torch.nn.Module) -> bool:
     """Return whether the module is sharded without FSDP2, so that its ranks share a batch."""
-    return any(map(is_sharded, module.parameters())) and not fsdp2_parts(module)
+    return any(map(is_sharded, module.parameters())) and not count_fsdp2_modules(module)
 
 
-def spread_gradient_as_parameter(parameter: torch.Tensor) -> None:
+def redistribute_gradient(parameter: torch.Tensor) -> None:
     """Give a DTensor's gradient the placements that its parameter has.
 
     With tensor parallelism each rank may hold one term of a gradient's sum, which the optimizer
@@ -115,13 +112,15 @@ def spread_gradient_as_parameter(parameter: torch.Tensor) -> None:
     collective among the ranks of the group.
     """
     gradient = parameter.grad
-    if gradient is None or not is_sharded(gradient) or gradient.placements == parameter.placements:  # type: ignore[attr-defined]
+    if gradient is None or not is_sharded(gradient):
+        return
+    if gradient.placements == parameter.placements:  # type: ignore[attr-defined]
         return
     with torch.no_grad():
         parameter.grad = gradient.redistribute(placements=parameter.placements)  # type: ignore[attr-defined]
 
 
-def _is_a(module: torch.nn.Module, name: str) -> bool:
+def _is_fsdp_instance(module: torch.nn.Module, name: str) -> bool:
     """Return whether the module is an instance of this class of torch.distributed.fsdp."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     return fsdp is not None and isinstance(module, getattr(fsdp, name))

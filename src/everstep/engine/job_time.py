@@ -27,20 +27,20 @@ class JobTimes:
         self._stopwatch: Stopwatch | None = None
         self._time = JobTime()
         # The stopwatch's totals at the last update of `_time`. Only later time is yet to be added.
-        self._added = Spent()
+        self._spent_at_update = Spent()
         # The fraction of the job's groups that made the last step.
-        self._share = 1.0
+        self._fraction_of_groups = 1.0
         self._stepped_at: collections.deque[float] = collections.deque(maxlen=RECENT_STEPS + 1)
 
     def begin(self, stopwatch: Stopwatch) -> None:
         """Read from this stopwatch from now on. Each start of the Manager has a new one."""
         self._stopwatch = stopwatch
-        self._added = Spent()
+        self._spent_at_update = Spent()
         self._publish()
 
     def step_committed(self, share: float, groups: int = 1) -> None:
         """Add the time up to this step. It was made by `groups`, the fraction `share` of all."""
-        self._share = share
+        self._fraction_of_groups = share
         now = time.monotonic()
         if self._stopwatch is not None:
             took_s = now - self._stepped_at[-1] if self._stepped_at else 0.0
@@ -49,7 +49,7 @@ class JobTimes:
         self._stepped_at.append(now)
         # `began_at` is 0 until the job's first step has been added.
         if self._time.began_at:
-            self._add_up()
+            self._add_new_time()
         else:
             self._begin_job()
         self._publish()
@@ -60,16 +60,17 @@ class JobTimes:
 
     def steps_per_s(self) -> float:
         """Return the rate of the last RECENT_STEPS steps, or 0.0 before the second step."""
-        at = self._stepped_at.copy()
-        return (len(at) - 1) / (at[-1] - at[0]) if len(at) > 1 else 0.0
+        times = self._stepped_at.copy()
+        intervals = len(times) - 1
+        return intervals / (times[-1] - times[0]) if intervals > 0 else 0.0
 
     def state_dict(self) -> list[float]:
-        self._add_up()
+        self._add_new_time()
         return list(msgspec.structs.astuple(self._time))
 
     def load_state_dict(self, state: object) -> None:
-        self._added = self._spent_now()
-        self._time = msgspec.convert(state, JobTime).taken_over(self._added, time.time())
+        self._spent_at_update = self._spent_now()
+        self._time = msgspec.convert(state, JobTime).taken_over(self._spent_at_update, time.time())
         # The next heartbeat must carry the loaded time, or the lighthouse would use the old value.
         self._publish()
 
@@ -81,16 +82,18 @@ class JobTimes:
     def _begin_job(self) -> None:
         """Begin the job's time with its first step. The start-up does not count as lost time."""
         spent = self._spent_now()
-        first_step = Spent(training_ms=spent.training_ms - self._added.training_ms)
+        first_step = Spent(training_ms=spent.training_ms - self._spent_at_update.training_ms)
         self._time = JobTime().after(Spent(), first_step, 1.0, time.time())
-        self._added = spent
+        self._spent_at_update = spent
 
-    def _add_up(self) -> None:
+    def _add_new_time(self) -> None:
         if not self._time.began_at:
             return
         spent = self._spent_now()
-        self._time = self._time.after(self._added, spent, self._share, time.time())
-        self._added = spent
+        self._time = self._time.after(
+            self._spent_at_update, spent, self._fraction_of_groups, time.time()
+        )
+        self._spent_at_update = spent
 
     def _spent_now(self) -> Spent:
         if self._stopwatch is None:

@@ -3,8 +3,8 @@
 A *unit* is a set of reductions whose results the script gets together: those of a whole backward
 pass, or a single allreduce that the script has called. Once any member's script has a unit's
 results, they are *final*, and nobody reduces that unit again. After a failure, a member that lacks
-final results copies them from the members that have them (`level`). The remaining units are reduced
-again in the new quorum, from their saved inputs.
+final results copies them from the members that have them. The remaining units are reduced again in
+the new quorum, from their saved inputs.
 """
 
 import dataclasses
@@ -55,23 +55,23 @@ class TensorReduction:
         tensor: torch.Tensor,
         op: ReduceOp,
         is_average: bool,
-        brought: torch.Tensor | None = None,
+        contribution: torch.Tensor | None = None,
     ) -> None:
-        """This member contributes `brought`, or the content of `tensor` if that is None."""
-        if brought is None:
-            brought = tensor.detach().clone(memory_format=torch.contiguous_format)
+        """This member contributes `contribution`, or the content of `tensor` if that is None."""
+        if contribution is None:
+            contribution = tensor.detach().clone(memory_format=torch.contiguous_format)
         self._tensor = tensor
-        self._input: torch.Tensor | None = brought
-        self._buffer = torch.empty_like(brought)
+        self._input: torch.Tensor | None = contribution
+        self._buffer = torch.empty_like(contribution)
         self._work: Work | None = None
         self._op = op
         self._is_average = is_average
-        self._size = 1
+        self._member_count = 1
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
         assert self._input is not None, "its result is final"
         self.clear().copy_(self._input)
-        self._size = len(quorum.members)
+        self._member_count = len(quorum.members)
         self._work = group.allreduce(self._buffer, self._op)
         return self._work
 
@@ -89,7 +89,7 @@ class TensorReduction:
         with torch.no_grad():
             self._tensor.copy_(self._buffer)
             if self._is_average:
-                self._tensor.div_(self._size)
+                self._tensor.div_(self._member_count)
         self._input = None
 
     def release(self) -> None:
@@ -218,20 +218,21 @@ class StepJournal:
         for unit in self.units[:given_everywhere]:
             unit.release()
 
-    def level(self, group: ReconfigurableProcessGroup, own: int, lowest: int, highest: int) -> None:
+    def share_missing_results(
+        self, group: ReconfigurableProcessGroup, own_units: int, fewest: int, most: int
+    ) -> None:
         """Give each member of a new quorum the results that it lacks, bit for bit.
 
-        Each member has the results of between `lowest` and `highest` units, and this one has `own`.
-        A result is broadcast by reducing its bytes with MAX, where a member that lacks it
-        contributes zeros. Raises StepInterrupted if a collective fails. The script's tensors are
-        not touched.
+        This member has the results of `own_units` units, and the others of `fewest` to `most`. A
+        result is broadcast by reducing its bytes with MAX, where a member that lacks it contributes
+        zeros. Raises StepInterrupted if a collective fails. The script's tensors are not touched.
         """
-        for position in range(lowest, highest):
+        for position in range(fewest, most):
             for reduction in self.units[position].reductions:
                 result = reduction.result()
-                content = result.clone() if position < own else torch.zeros_like(result)
+                content = result.clone() if position < own_units else torch.zeros_like(result)
                 group.allreduce(content.view(-1).view(torch.uint8), ReduceOp.MAX).wait()
-                if position >= own:
+                if position >= own_units:
                     reduction.clear().copy_(content)
 
     def made_by(self) -> bytes:

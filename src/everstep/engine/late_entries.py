@@ -28,9 +28,9 @@ class LateEntries:
 
     def expect(self, values: Mapping[str, object]) -> None:
         self._values = dict(values)
-        self.lacking = [name for name in values if not self._has_owner(name)]
+        self.lacking = [name for name in values if not self._has_submodule(name)]
 
-    def take(self) -> None:
+    def fill_in(self) -> None:
         """Copy the waiting values into those entries that the module has by now."""
         own = self._module.state_dict()
         for name in self._values.keys() & own.keys():
@@ -38,14 +38,14 @@ class LateEntries:
             if isinstance(value, torch.Tensor) and value.shape == own[name].shape:
                 # Through `.data`, a graph that has saved the tensor stays valid.
                 own[name].data.copy_(value)
-        self.lacking = [name for name in self.lacking if not self._has_owner(name)]
+        self.lacking = [name for name in self.lacking if not self._has_submodule(name)]
 
     def end_step(self) -> None:
         """Copy the values once more, and drop the rest. They are outdated after this step."""
-        self.take()
+        self.fill_in()
         self._values = {}
 
-    def _has_owner(self, name: str) -> bool:
+    def _has_submodule(self, name: str) -> bool:
         """Return whether the entry's submodule exists, such as `a.b` for the entry `a.b.weight`."""
         try:
             self._module.get_submodule(name.rpartition(".")[0])

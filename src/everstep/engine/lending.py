@@ -1,13 +1,10 @@
 """Lets joiners read this member's live state while this member keeps training.
 
-A *whole* member has the state. A *partial* one is a joiner that follows the steps while it still
-copies the state (core/member/partial.py).
+To *lend* is to let others read the live tensors over the network. A joiner that follows the steps
+while it copies the state, a partial member, reads from one donor (core/member/partial.py). There
+are three kinds of loan, and none of them copies the state or makes the member pause:
 
-To *lend* is to let others read the live tensors over the network. A partial member reads from one
-whole member, its *donor*. There are three kinds of loan, and none of them copies the state or makes
-the member pause:
-
-    standing loan   for groups that have not joined yet; open as long as one of them reads
+    pre-join loan   for groups that have not joined yet; open as long as one of them reads
     loan of a pass  for partial members that fetch the state; open from a step's start to its vote
     loan of a vote  for partial members that verify their copy; open during the wait for the vote
 
@@ -21,7 +18,7 @@ from collections.abc import Mapping
 import torch
 
 from everstep.core.member.partial import Standing
-from everstep.core.member.replica_events import Batch, Beginning
+from everstep.core.member.replica_events import AttemptId, Beginning
 from everstep.core.types import QuorumId
 from everstep.engine.comparison import Comparison
 from everstep.engine.live_state import LiveState
@@ -38,11 +35,11 @@ class Moment(enum.Enum):
     VOTE = "vote"
 
 
-def key_of(quorum_id: QuorumId, batch: Batch, moment: Moment) -> str:
-    return f"{quorum_id}/{batch.step}/{batch.attempt}/{moment.value}"
+def loan_key(quorum_id: QuorumId, attempt: AttemptId, moment: Moment) -> str:
+    return f"{quorum_id}/{attempt.step}/{attempt.attempt}/{moment.value}"
 
 
-def standing_key(presence: Presence) -> str:
+def pre_join_key(presence: Presence) -> str:
     return f"{presence.job_id}/standing"
 
 
@@ -50,7 +47,7 @@ def roles_of(comparison: Comparison) -> Roles:
     """Map each tensor's address to its Role: which parameter it is for, and if it is a weight."""
     roles: dict[int, Role] = {}
 
-    def note(tensor: object, role: Role) -> None:
+    def add_role(tensor: object, role: Role) -> None:
         values = local_values(tensor) if isinstance(tensor, torch.Tensor) else None
         if values is not None:
             roles.setdefault(values.data_ptr(), role)
@@ -59,12 +56,12 @@ def roles_of(comparison: Comparison) -> Roles:
         for parameter in (it for group in optimizer.param_groups for it in group["params"]):
             # The numbers only set the order in which tensors are sent, so gaps do no harm.
             number = len(roles)
-            note(parameter, Role(number, is_weight=True))
-            for kept in optimizer.state.get(parameter, {}).values():
-                note(kept, Role(number))
+            add_role(parameter, Role(number, is_weight=True))
+            for state_tensor in optimizer.state.get(parameter, {}).values():
+                add_role(state_tensor, Role(number))
     for module in comparison.modules().values():
         for parameter in module.parameters():
-            note(parameter, Role(is_weight=True))
+            add_role(parameter, Role(is_weight=True))
     return roles
 
 
@@ -80,29 +77,29 @@ class Lender:
         self._comparison = comparison
         transport = presence.transport
         self._transport = transport if isinstance(transport, HttpTransport) else None
-        self._standing_key = standing_key(presence)
-        # Whether a group wanted the standing loan at the last vote, and whether that loan is open.
-        self._is_wanted = False
-        self._is_standing = False
+        self._pre_join_key = pre_join_key(presence)
+        # Whether a group wanted the pre-join loan at the last vote.
+        self._was_requested = False
+        self._is_pre_join_loan_open = False
         # The key of the open loan of a pass or of a vote, or "" if there is none.
-        self._key = ""
+        self._loan_key = ""
 
     @property
-    def is_asked(self) -> bool:
+    def is_state_requested(self) -> bool:
         """Whether a group that has not joined yet is connected to this rank."""
-        return self._transport is not None and self._transport.is_asked_for(self._standing_key)
+        return self._transport is not None and self._transport.is_asked_for(self._pre_join_key)
 
     def snapshot(self) -> Snapshot:
         """Return a snapshot that partial members can read in chunks, or a refusal with a reason."""
-        return self._state.lend(self._in_pieces)
+        return self._state.lend(self._chunked_snapshot)
 
-    def _in_pieces(self, state: Mapping[str, object]) -> Snapshot:
+    def _chunked_snapshot(self, state: Mapping[str, object]) -> Snapshot:
         return LiveSnapshot.of(state, roles_of(self._comparison))
 
     def step_begun(self, begun: Beginning) -> None:
-        if self._is_wanted and not self._is_standing and self._transport is not None:
-            self._is_standing = True
-            self._transport.lend(self._standing_key, self.snapshot())
+        if self._was_requested and not self._is_pre_join_loan_open and self._transport is not None:
+            self._is_pre_join_loan_open = True
+            self._transport.lend(self._pre_join_key, self.snapshot())
         if begun.partial:
             self._lend_to(Standing.FETCHING, begun, Moment.PASS)
 
@@ -110,28 +107,24 @@ class Lender:
         self._end_loan()
         self._lend_to(Standing.CHECKING, begun, Moment.VOTE)
 
-    def step_ended(self, *, is_asked: bool) -> None:
+    def step_ended(self, *, is_state_requested: bool) -> None:
         """End the step's loan. Call this before the optimizer steps."""
         self._end_loan()
-        self._is_wanted = is_asked
-        if self._is_standing and not is_asked and self._transport is not None:
-            self._is_standing = False
-            self._transport.withdraw(self._standing_key)
+        self._was_requested = is_state_requested
+        if self._is_pre_join_loan_open and not is_state_requested and self._transport is not None:
+            self._is_pre_join_loan_open = False
+            self._transport.withdraw(self._pre_join_key)
 
     def _lend_to(self, standing: Standing, begun: Beginning, moment: Moment) -> None:
-        """Lend the state if this member is the donor of a partial member at stage `standing`.
-
-        A `Standing` is a partial member's progress, and has nothing to do with the standing loan.
-        `begun.partial` and `begun.donors` map each partial member's rank to its stage and donor.
-        """
-        readers = [rank for rank, said in begun.partial.items() if said is standing]
+        """Lend the state if this member is the donor of a partial member with this `standing`."""
+        readers = [rank for rank, reported in begun.partial.items() if reported is standing]
         if self._transport is None or not any(begun.donors[it] == begun.rank for it in readers):
             return
         assert begun.quorum_id is not None
-        self._key = key_of(begun.quorum_id, begun.batch, moment)
-        self._transport.lend(self._key, self.snapshot())
+        self._loan_key = loan_key(begun.quorum_id, begun.attempt_id, moment)
+        self._transport.lend(self._loan_key, self.snapshot())
 
     def _end_loan(self) -> None:
-        if self._key and self._transport is not None:
-            self._transport.withdraw(self._key)
-        self._key = ""
+        if self._loan_key and self._transport is not None:
+            self._transport.withdraw(self._loan_key)
+        self._loan_key = ""

@@ -1,9 +1,8 @@
 """The state of this rank that joiners take over and checkpoints store.
 
 `LiveState` holds the parts that the script has registered. `Checkpoints` is how the engine sees the
-job's state on disk. recovering.py *lends* the live state, which is to let joiners read it, and
-loads the state of other groups into it. A *history* is the job's chain of committed steps, which
-begins at step 0 or at a checkpoint.
+job's state on disk. recovering.py lends the live state to joiners, and loads the state of other
+groups into it.
 """
 
 import logging
@@ -139,7 +138,7 @@ class LiveState:
         self._recovered: dict[str, object] = {}
         # These parts have yet to load `_recovered`: they were made or changed after the recovery.
         # The dict serves as an ordered set.
-        self._late: dict[str, None] = {}
+        self._pending_loads: dict[str, None] = {}
         # These parts were registered after the last `load`, and may have their initial values.
         self.new_parts: set[str] = set()
         self.checkpoints = Checkpoints()
@@ -148,14 +147,14 @@ class LiveState:
         # Whether the state that was just loaded came from a checkpoint, not from another group.
         self.is_from_checkpoint = False
         # Why the state could not be lent last time. The same reason is not logged again.
-        self._refused_for = ""
+        self._last_refusal = ""
         # For each module, by the name of its part: the received values of `state_dict()` entries
         # that it does not have yet, such as a buffer that its first forward pass registers.
         self.late_entries: dict[str, LateEntries] = {}
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
         if name in self._parts and not may_replace:
-            raise ConfigError(_GIVE_NAMES.format(name))
+            raise ConfigError(_NAME_IS_TAKEN.format(name))
         self._parts[name] = (save, load)
         self.new_parts.add(name)
         self.load_again(name)
@@ -172,7 +171,7 @@ class LiveState:
         """
         _, registered = self._parts[name]
         if registered != load:
-            raise ConfigError(_GIVE_NAMES.format(name))
+            raise ConfigError(_NAME_IS_TAKEN.format(name))
 
     def save(self) -> dict[str, object]:
         return {name: dict(save()) for name, (save, _) in self._parts.items()}
@@ -202,7 +201,7 @@ class LiveState:
             # The script's own `state_dict` functions may raise anything.
             if self.has_checkpointer:
                 raise
-            log.error("after a failure no group could come back: %s", _why_it_stays(error))
+            log.error("after a failure no group could come back: %s", _why_unsendable(error))
 
     def lend(self, make: Callable[[dict[str, object]], Snapshot] = Snapshot.lend) -> Snapshot:
         """Return a snapshot of the state for joiners, or else a refusal that says why not.
@@ -213,12 +212,12 @@ class LiveState:
             return make(self.save())
         except Exception as error:
             # The script's own `state_dict` functions run here, and may raise anything.
-            why = _why_it_stays(error)
-            is_foreign = not isinstance(error, ConfigError)
-            if why != self._refused_for:
+            why = _why_unsendable(error)
+            is_unexpected = not isinstance(error, ConfigError)
+            if why != self._last_refusal:
                 text = "no group can join this one, which trains on: %s"
-                log.error(text, why, exc_info=is_foreign)
-            self._refused_for = why
+                log.error(text, why, exc_info=is_unexpected)
+            self._last_refusal = why
             return Snapshot.lend({REFUSAL: f"a member cannot lend its state: {why}"})
 
     def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
@@ -226,7 +225,7 @@ class LiveState:
         self.is_from_checkpoint = is_from_checkpoint
         self._recovered = state
         self.new_parts.clear()
-        self._late = dict.fromkeys(self._parts)
+        self._pending_loads = dict.fromkeys(self._parts)
         self.load_late()
 
     def save_parts(self, names: Collection[str]) -> dict[str, object]:
@@ -247,22 +246,26 @@ class LiveState:
 
     def lacking_modules(self) -> list[str]:
         """Return the state's keys for submodules that other groups have, and this group lacks."""
-        return [f"{part}.{it}" for part, late in self.late_entries.items() for it in late.lacking]
+        return [
+            f"{part}.{key}"
+            for part, entries in self.late_entries.items()
+            for key in entries.lacking
+        ]
 
     def load_again(self, name: str) -> None:
         """Note that a part has changed, so that `load_late` loads its recovered state again."""
         if name in self._recovered:
-            self._late[name] = None
+            self._pending_loads[name] = None
 
     def load_late(self) -> None:
         """Give the recovered state to the parts that have not loaded it yet."""
-        while self._late:
-            self.load_if_late(next(iter(self._late)))
+        while self._pending_loads:
+            self.load_if_late(next(iter(self._pending_loads)))
 
     def load_if_late(self, name: str) -> None:
         """Give this part its recovered state, if it has not loaded that yet."""
-        if name in self._late:
-            del self._late[name]
+        if name in self._pending_loads:
+            del self._pending_loads[name]
             part = self._recovered[name]
             assert isinstance(part, dict)
             _, load = self._parts[name]
@@ -285,7 +288,7 @@ class LiveState:
             )
 
 
-def _why_it_stays(error: Exception) -> str:
+def _why_unsendable(error: Exception) -> str:
     """Return why the state cannot be sent, as short and valid text that can go to a joiner."""
     why = str(error)
     if not isinstance(error, ConfigError):
@@ -293,4 +296,4 @@ def _why_it_stays(error: Exception) -> str:
     return why[:WHY_CHARS_MAX].encode(errors="replace").decode()
 
 
-_GIVE_NAMES = "{!r} is registered already; give the second object a name of its own"
+_NAME_IS_TAKEN = "{!r} is registered already; give the second object a name of its own"

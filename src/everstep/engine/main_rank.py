@@ -2,9 +2,6 @@
 
 The main rank is the one that saves and logs for the whole job. Take the groups that made the latest
 step, in the quorum's order: the main rank is rank 0 of the first of these groups.
-
-A `Presence` keeps this process in the job (presence.py). Its `replica` is this group's protocol
-state, and its `changed` is the lock that guards that state.
 """
 
 from collections.abc import Sequence
@@ -56,12 +53,12 @@ class MainRank:
 
         If the job has made no step since it began or resumed, return the first of all `members`.
         """
-        made_it = () if self._is_left_out else self.last_members
-        first = next((member for member in made_it if member in members), None)
+        contributors = () if self._is_left_out else self.last_members
+        first = next((member for member in contributors if member in members), None)
         if first is None:
             with presence.changed:
                 lineage = presence.replica.lineage
-            if lineage is not None and _has_no_step(lineage):
+            if lineage is not None and _is_before_first_step(lineage):
                 return next(iter(members), None)
         return first
 
@@ -86,19 +83,20 @@ class MainRank:
             replica = presence.replica
             if replica.quorum is None or replica.lineage is None:
                 return None
-            if _has_no_step(replica.lineage):
+            if _is_before_first_step(replica.lineage):
                 # A group is settled once it has passed its quorum's barrier and holds the state.
                 return replica.rank if replica.is_settled else None
-            made_it = [it for it in replica.quorum.member_ids if it in self.last_members]
-            return made_it.index(replica.member) if replica.member in made_it else None
+            contributors = [
+                member for member in replica.quorum.member_ids if member in self.last_members
+            ]
+            return contributors.index(replica.member) if replica.member in contributors else None
 
 
 def _may_be_main(presence: Presence) -> bool:
-    # A group is *relieved* when the older members have finished the job. It is never main, since
-    # one of them has saved the final model.
+    # If the older members have finished the job, one of them has saved the final model.
     return presence.group_rank == 0 and not presence.replica.is_relieved
 
 
-def _has_no_step(lineage: Lineage) -> bool:
+def _is_before_first_step(lineage: Lineage) -> bool:
     """Return whether no step has committed since the job began, at step 0 or at a checkpoint."""
     return lineage == genesis(lineage.history, lineage.step)

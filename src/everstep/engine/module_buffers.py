@@ -74,25 +74,29 @@ class ModuleBuffers:
         return len(self.places)
 
     def snapshot(self) -> torch.Tensor:
-        tensors = self._now()
+        tensors = self._current_tensors()
         staging = self._stage(tensors)
-        staging.flag(list(tensors))
+        staging.set_flags(list(tensors))
         return staging.flat.clone()
 
     def write(
         self,
         snapshot: torch.Tensor,
         *,
-        spared: Collection[str] = (),
+        skipped: Collection[str] = (),
         unless_changed_since: torch.Tensor | None = None,
     ) -> None:
-        """Copy the snapshot's values into the tensors. Skip the tensors that `spared` names.
+        """Copy the snapshot's values into the tensors. Skip the tensors that `skipped` names.
 
         `unless_changed_since` is an earlier snapshot. Tensors that differ from it are skipped, too.
         """
-        tensors = self._now()
-        if spared:
-            tensors = {i: it for i, it in tensors.items() if self.places[i].name not in spared}
+        tensors = self._current_tensors()
+        if skipped:
+            tensors = {
+                index: tensor
+                for index, tensor in tensors.items()
+                if self.places[index].name not in skipped
+            }
         if self._device.type == "cpu" and unless_changed_since is None:
             # On the CPU the flags can be read without a wait, so they select the tensors to write.
             staging = self._stage({})
@@ -102,22 +106,22 @@ class ModuleBuffers:
         else:
             # All of `tensors` are written. Those that must not change get their own values back.
             staging = self._stage(tensors)
-            staging.take_over(snapshot, unless_changed_since)
+            staging.merge(snapshot, unless_changed_since)
         copy_each(list(tensors.values()), [staging.views[index] for index in tensors])
 
-    def _now(self) -> dict[int, torch.Tensor]:
+    def _current_tensors(self) -> dict[int, torch.Tensor]:
         """Return the tensors that still have their original shape and dtype, by index in `places`.
 
         Each is returned as `.data`, so that writing to it does not invalidate a graph which the
         script has retained for a backward pass.
         """
         found = {}
-        for index, (place, first) in enumerate(zip(self.places, self._layout, strict=True)):
+        for index, (place, original) in enumerate(zip(self.places, self._layout, strict=True)):
             tensor = place.tensor()
             # A tensor made in inference mode, as in a validation, is read-only outside that mode.
             if tensor is not None and not tensor.is_inference():
                 values = local_part(tensor.data)
-                if (values.shape, values.dtype) == first:
+                if (values.shape, values.dtype) == original:
                     found[index] = values
         return found
 
@@ -139,13 +143,13 @@ class ModuleBuffers:
             for place, (shape, dtype) in zip(self.places, self._layout, strict=True)
         }
 
-    def load_state_dict(self, theirs: dict[str, object]) -> None:
+    def load_state_dict(self, received: dict[str, object]) -> None:
         own = self.state_dict()
-        for name in (*own, *theirs):
-            if own.get(name) != theirs.get(name):
+        for name in (*own, *received):
+            if own.get(name) != received.get(name):
                 raise ConfigError(
                     f"the buffer {name!r} is {own.get(name, 'missing')} in this replica group, and "
-                    f"{theirs.get(name, 'missing')} in the others: build the model alike in "
+                    f"{received.get(name, 'missing')} in the others: build the model alike in "
                     "every group"
                 )
 
@@ -157,7 +161,8 @@ class _Staging:
         # The flags come first, one byte for each tensor. Each size is rounded up to the alignment.
         # `starts` has one more entry than `sizes`, which is the total number of bytes.
         sizes = [len(layout), *(shape.numel() * dtype.itemsize for shape, dtype in layout)]
-        starts = [0, *itertools.accumulate(size + -size % _ALIGNMENT for size in sizes)]
+        padded_sizes = (size + -size % _ALIGNMENT for size in sizes)
+        starts = [0, *itertools.accumulate(padded_sizes)]
         self.flat = torch.zeros(starts[-1] // _WORD_BYTES, dtype=torch.int64, device=device)
         as_bytes = self.flat.view(torch.uint8)
         self.views = [
@@ -171,8 +176,8 @@ class _Staging:
         self._flagged: list[int] = []
         # How many words each tensor occupies, with its padding.
         counts = [(end - start) // _WORD_BYTES for start, end in itertools.pairwise(starts[1:])]
-        self._counts = torch.empty(len(layout), dtype=torch.int64, device=device)
-        upload(self._counts, torch.tensor(counts, dtype=torch.int64, device="cpu"))
+        self._word_counts = torch.empty(len(layout), dtype=torch.int64, device=device)
+        upload(self._word_counts, torch.tensor(counts, dtype=torch.int64, device="cpu"))
 
     def flags_of(self, snapshot: torch.Tensor) -> torch.Tensor:
         return snapshot.view(torch.uint8)[: len(self.views)]
@@ -180,15 +185,15 @@ class _Staging:
     def words_of(self, snapshot: torch.Tensor) -> torch.Tensor:
         return snapshot[self._first_word :]
 
-    def flag(self, numbers: list[int]) -> None:
+    def set_flags(self, indices: list[int]) -> None:
         """Set the flags of these tensors, and no others."""
-        if numbers != self._flagged:
-            self._flagged = numbers
+        if indices != self._flagged:
+            self._flagged = indices
             flags = torch.zeros(len(self.views), dtype=torch.uint8, device="cpu")
-            flags[numbers] = 1
+            flags[indices] = 1
             upload(self.flags_of(self.flat), flags)
 
-    def take_over(self, snapshot: torch.Tensor, earlier: torch.Tensor | None) -> None:
+    def merge(self, snapshot: torch.Tensor, earlier: torch.Tensor | None) -> None:
         """Copy in the tensors that `snapshot` contains, except any that differ from `earlier`.
 
         They are selected with a mask on the device. Reading the flags on the host would make the
@@ -199,9 +204,11 @@ class _Staging:
             # Count the changed words up to the end of each tensor. A tensor is unchanged if its
             # count equals that of the tensor before it.
             changed_words = (self.words != self.words_of(earlier)).cumsum(0)
-            up_to_each = changed_words[self._counts.cumsum(0) - 1]
-            is_taken &= up_to_each.diff(prepend=up_to_each.new_zeros(1)) == 0
-        has_word = is_taken.repeat_interleave(self._counts, output_size=len(self.words))
+            changed_up_to_each_end = changed_words[self._word_counts.cumsum(0) - 1]
+            is_taken &= (
+                changed_up_to_each_end.diff(prepend=changed_up_to_each_end.new_zeros(1)) == 0
+            )
+        has_word = is_taken.repeat_interleave(self._word_counts, output_size=len(self.words))
         torch.where(has_word, self.words_of(snapshot), self.words, out=self.words)
 
 

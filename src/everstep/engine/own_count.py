@@ -14,15 +14,14 @@ import os
 import sys
 import sysconfig
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from everstep.engine.presence import Presence
 
-_Place = tuple[str, int]  # file and line
-_COUNTERS = ("range", "trange")
+_RANGE_FUNCTIONS = ("range", "trange")
 # A loop follows the job's count if its iterable or an exit condition uses one of these attributes.
-_OF_THE_JOB = ("current_step", "step", "batches_committed")
+_JOB_COUNTERS = ("current_step", "step", "batches_committed")
 _LIBRARIES = (
     os.path.dirname(os.path.dirname(__file__)),
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib")),
@@ -34,30 +33,35 @@ _WARNING = (
 )
 
 
+class _Place(NamedTuple):
+    file: str
+    line: int
+
+
 class OwnCount:
     """Inspects the script's loop once, in the first step of this process."""
 
     def __init__(self) -> None:
-        self._has_looked = False
-        self._started_at: list[_Place] = []
+        self._is_done = False
+        self._manager_start_places: list[_Place] = []
 
     def manager_starts(self) -> None:
         """Record where the Manager starts. A loop around that place counts Managers, not steps."""
-        self._started_at = list(_script_places())
+        self._manager_start_places = list(_script_places())
 
     def follows_job(self) -> None:
         """Never warn, since the script takes its steps from the Manager."""
-        self._has_looked = True
+        self._is_done = True
 
-    def look(self, step: int, presence: "Presence") -> None:
+    def check_loop(self, step: int, presence: "Presence") -> None:
         """Warn if this process's first step is not 0, but its `range` loop has a fixed start."""
-        if self._has_looked:
+        if self._is_done:
             return
-        self._has_looked = True
+        self._is_done = True
         if step == 0 or presence.group_rank > 0:
             return
         for file, loop in _loops_around(_script_places()):
-            if any(_is_within(place, file, loop) for place in self._started_at):
+            if any(_is_within(place, file, loop) for place in self._manager_start_places):
                 continue
             if end := _end_of_bare_range(loop):
                 presence.log.warning(_WARNING, file, loop.lineno, step, end, end)
@@ -78,7 +82,7 @@ def _script_places() -> Iterator[_Place]:
         frame = frame.f_back
         file = frame.f_code.co_filename
         if not file.startswith(_LIBRARIES) and "site-packages" not in file:
-            yield file, frame.f_lineno
+            yield _Place(file, frame.f_lineno)
 
 
 def _loops_around(places: Iterator[_Place]) -> Iterator[tuple[str, ast.For | ast.While]]:
@@ -91,38 +95,41 @@ def _loops_around(places: Iterator[_Place]) -> Iterator[tuple[str, ast.For | ast
             # also raises SystemError when two threads parse at once. Advice is never worth a crash.
             continue
         for node in ast.walk(tree):
-            if isinstance(node, ast.For | ast.While) and _is_within((file, line), file, node):
+            if isinstance(node, ast.For | ast.While) and _is_within(_Place(file, line), file, node):
                 yield file, node
 
 
 def _is_within(place: _Place, file: str, loop: ast.For | ast.While) -> bool:
-    return place[0] == file and loop.lineno <= place[1] <= (loop.end_lineno or loop.lineno)
+    return place.file == file and loop.lineno <= place.line <= (loop.end_lineno or loop.lineno)
 
 
 def _end_of_bare_range(loop: ast.For | ast.While) -> str:
     """Return the source of N in `for ... in range(N)`, also within tqdm or zip; else ""."""
-    if isinstance(loop, ast.While) or _asks_job(loop):
+    if isinstance(loop, ast.While) or _follows_job_count(loop):
         return ""
     for call in ast.walk(loop.iter):
-        if isinstance(call, ast.Call) and _name(call.func) in _COUNTERS and call.args:
-            begins_at_constant = len(call.args) == 1 or isinstance(call.args[0], ast.Constant)
-            # The end is the only argument of `range(N)`, or the second of `range(start, N, ...)`.
-            return ast.unparse(call.args[:2][-1]) if begins_at_constant else ""
+        if isinstance(call, ast.Call) and _name(call.func) in _RANGE_FUNCTIONS and call.args:
+            if len(call.args) == 1:
+                return ast.unparse(call.args[0])
+            start, end, *_ = call.args
+            return ast.unparse(end) if isinstance(start, ast.Constant) else ""
     return ""
 
 
-def _asks_job(loop: ast.For) -> bool:
+def _follows_job_count(loop: ast.For) -> bool:
     """Return whether the loop's end depends on the job's step or epoch."""
     conditions = [
         node.test
         for node in ast.walk(loop)
         if isinstance(node, ast.If)
-        and any(isinstance(it, ast.Break | ast.Return) for it in node.body)
+        and any(isinstance(statement, ast.Break | ast.Return) for statement in node.body)
     ]
-    asked = {_attribute(it) for part in (loop.iter, *conditions) for it in ast.walk(part)}
-    called = {_attribute(it) for it in ast.walk(loop)}
+    deciding = (loop.iter, *conditions)
+    deciding_attributes = {_attribute(node) for part in deciding for node in ast.walk(part)}
+    all_attributes = {_attribute(node) for node in ast.walk(loop)}
     # A loop over epochs is fine with our sampler, which yields no batches for a completed epoch.
-    return bool(asked & {*_OF_THE_JOB}) or {"set_epoch", "batches"} <= called
+    uses_our_sampler = {"set_epoch", "batches"} <= all_attributes
+    return not deciding_attributes.isdisjoint(_JOB_COUNTERS) or uses_our_sampler
 
 
 def _name(node: ast.AST) -> str:

@@ -34,7 +34,7 @@ class Phases:
     """
 
     def __init__(self) -> None:
-        self._open = NO_SECTION
+        self._open_section = NO_SECTION
         # The monitor learns a section's timeout from its past durations. `is_judged` turns that off
         # for these waits for other groups, because the lighthouse finds a stuck group.
         for name in (REDUCTION, VOTE):
@@ -49,16 +49,16 @@ class Phases:
 
     def enter(self, name: str) -> None:
         """Close the open section, and open this one unless it is NO_SECTION."""
-        if name == self._open:
+        if name == self._open_section:
             return
-        if self._open:
-            here.end(self._open)
-        self._open = NO_SECTION
+        if self._open_section:
+            here.end(self._open_section)
+        self._open_section = NO_SECTION
         if name:
             # Another Manager in this thread may have the section open.
             with contextlib.suppress(ConfigError):
                 here.start(name)
-                self._open = name
+                self._open_section = name
 
     def evaluate(self) -> None:
         """Note a forward pass in eval mode. This resets the timer for time outside all sections."""

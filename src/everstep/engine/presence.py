@@ -1,13 +1,12 @@
 """Keeps this process in the job: owns the member's state machine, its link, and its servers.
 
-The *link* is the connection to the lighthouse. The state machine (core/member/replica.py) decides,
-and the Presence performs the effects that the machine returns: it sends messages to the lighthouse,
-aborts collectives, and logs. Two threads share the machine under the lock `changed`. The link's
-thread feeds it the lighthouse's messages. The training thread asks it for the next *move*, such as
-to reduce or to vote, and reports the result (stepper.py).
+The state machine (core/member/replica.py) decides, and the Presence performs the effects that it
+returns: it sends messages to the lighthouse, aborts collectives, and logs. Two threads share the
+machine under the lock `changed`. The thread of the link, the connection to the lighthouse, feeds it
+the lighthouse's messages. The training thread asks it for the next move, such as to reduce or to
+vote, and reports the result (stepper.py).
 
-A group of several ranks uses the subclasses in group_presence.py. Rank 0 of such a group is its
-*leader*, and the other ranks are *followers*.
+A group of several ranks uses the subclasses in group_presence.py.
 """
 
 import asyncio
@@ -107,13 +106,13 @@ log = logging.getLogger("everstep")
 
 # When the lighthouse ends a stuck process, a script that is handling an exception gets this long
 # to clean up.
-CLEAN_S = 30.0
+CLEANUP_GRACE_S = 30.0
 # Any other stuck process exits after this time at the latest. The limit is needed because printing
 # its stacks blocks if nobody reads stderr.
-EXIT_STUCK_S = 3.0
+STUCK_EXIT_TIMEOUT_S = 3.0
 # The link enforces the connect timeout itself. `_start` waits this much longer for the link.
 CONNECT_MARGIN_S = 10.0
-_HOW_GONE = {Cause.LEFT: "left", Cause.WARMING_UP: "stepped aside"}
+_VERB_FOR_CAUSE = {Cause.LEFT: "left", Cause.WARMING_UP: "stepped aside"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -148,17 +147,18 @@ class Presence:
         self.rank_prefix = f"rank{self.group_rank}" if self.group_rank > 0 else ""
         # The agent's name for this process, or "" without an agent. It includes the process id,
         # because a child that has inherited the environment is another process.
-        self._worker = worker_name(settings.worker, os.getpid()) if settings.worker else ""
+        self._worker_name = worker_name(settings.worker, os.getpid()) if settings.worker else ""
         # A notebook has no file, so its script's name is "".
-        script = Path(getattr(sys.modules["__main__"], "__file__", None) or "").name
+        script_path = getattr(sys.modules["__main__"], "__file__", None) or ""
+        script = Path(script_path).name
         self._config = dataclasses.replace(
             replica,
-            workers=(self._worker,) if self._worker else (),
+            workers=(self._worker_name,) if self._worker_name else (),
             script=script,
             releases=(__version__,),
             drain_grace_s=settings.drain_grace_s,
         )
-        self.log = JobLog(log, self._where)
+        self.log = JobLog(log, self._log_context)
         # The settings allow an empty token on loopback only.
         self.token = settings.token or b""
         # This file tells the agent about the script's progress, and how the script has ended.
@@ -169,19 +169,19 @@ class Presence:
         self._replica: Replica | Follower | None = None
         self._driver: Driver[Any] | None = None
         self._client: LinkClient[ToMember] | None = None
-        self._paths = PathWatch(self._long_wait, self._no_answer)
+        self._path_watch = PathWatch(self._describe_wait, self._report_unreachable)
 
         # These connect this rank with the same rank of the other groups.
         self.group = ProcessGroupWithVotes(GlooProcessGroup())
         self.transport = transport_for(settings.recovery_transport)
         self._store: HostedStore | None = None
         # The address of a follower's recovery transport. The leader's address is in the quorum.
-        self.own_recovery = ""
+        self.recovery_address = ""
         # The other ranks of this replica group, if it has several.
         self.siblings: Siblings | None = None
 
         # The fetch that is under way, and the newest quorum whose collectives were aborted.
-        self._fetch: Fetching | None = None
+        self._current_fetch: Fetching | None = None
         self._severed: QuorumId | None = None
         self._open_round: _OpenRound | None = None
         # The incarnation as which this process has last contributed to a step.
@@ -189,7 +189,7 @@ class Presence:
         # This error has ended the process's part in the job. `check` raises it.
         self._error: Exception | None = None
         # True if the process was asked to leave while it trains alone, without a lighthouse.
-        self.leaves_alone = False
+        self.is_leave_requested = False
         # The step after which the script's loop ends, or 0 if that is unknown. It is for display.
         self.last_step = 0
         # Whether the script has finished its training. The Goodbye to the lighthouse carries this.
@@ -217,14 +217,15 @@ class Presence:
         """Open the servers, make the machine, and wait until the link to the lighthouse is open."""
         lighthouse = self._settings.lighthouse
         if lighthouse is None:
-            self._begin(self._config)
-            # The string is the id of the job's history.
-            self.feed(TrainAlone("alone"))
+            self._start_machine(self._config)
+            self.feed(TrainAlone(history="alone"))
             return
         host = self._host or address_towards(lighthouse)
         url = self._open_servers(host)
         self._store = HostedStore(host, self.token)
-        self._begin(dataclasses.replace(self._config, store=self._store.address, recovery=url))
+        self._start_machine(
+            dataclasses.replace(self._config, store=self._store.address, recovery=url)
+        )
         credentials = Credentials(job_id=self._settings.job_id, token=self._settings.token)
         target = LinkTarget(
             url=lighthouse,
@@ -262,12 +263,12 @@ class Presence:
         )
         return open_transport(self.transport, place)
 
-    def _machine(self, config: ReplicaConfig) -> Replica | Follower:
+    def _make_machine(self, config: ReplicaConfig) -> Replica | Follower:
         return Replica(config)
 
-    def _begin(self, config: ReplicaConfig) -> None:
+    def _start_machine(self, config: ReplicaConfig) -> None:
         """Make the machine, and start its clock."""
-        self._replica = self._machine(config)
+        self._replica = self._make_machine(config)
         self.timekeeper = Timekeeper(self._replica)
         self.timekeeper.begin()
         self.steps_file.open()
@@ -277,7 +278,7 @@ class Presence:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Leave the job gracefully, or tell the lighthouse that the script has failed."""
-        farewell = None
+        goodbye = None
         with self.changed:
             is_departing = self.replica.is_departing
         # A script whose group was asked to leave may end without an error, as it does with
@@ -293,7 +294,7 @@ class Presence:
                 self._leave(type(error).__name__)
             else:
                 detail = f"{type(error).__name__}: {error}"
-                farewell = Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True)
+                goodbye = Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True)
         finally:
             if error is not None:
                 # Record the error before other processes fail because of it, so that it counts as
@@ -301,7 +302,7 @@ class Presence:
                 write_error(error, error.__traceback__)
             self.timekeeper.end()
             if self._client is not None:
-                self._client.close(farewell)
+                self._client.close(goodbye)
             self._close_servers()
 
     def _leave(self, reason: str) -> None:
@@ -332,7 +333,7 @@ class Presence:
         if self._client is not None:
             self._client.call(lambda: self.feed(AskToLeave(grace_s)))
         else:
-            self.leaves_alone = True
+            self.is_leave_requested = True
 
     def run(self, call: Callable[[float], list[Effect]]) -> None:
         """Run `call(now)` under the machine's lock, and perform the effects that it returns."""
@@ -351,14 +352,14 @@ class Presence:
                 case Sever(up_to):
                     self._severed = up_to
                     self.group.abort(up_to)
-                    if self._fetch is not None:
-                        self._fetch.abort()
+                    if self._current_fetch is not None:
+                        self._current_fetch.abort()
                 case Log():
                     self._log(effect)
                 case Exit(reason):
                     _end_script(reason)
                 case Tell(message):
-                    self._tell(message)
+                    self._send_to_ranks(message)
                 case _:
                     raise AssertionError(f"a member's machine returned {effect}")
         self.changed.notify_all()
@@ -383,12 +384,12 @@ class Presence:
                     line.steps,
                 )
             case Left():
-                then = "no other group stays, so the job ends"
+                consequence = "no other group stays, so the job ends"
                 if line.others_stay:
-                    then = "the others go on"
+                    consequence = "the others go on"
                 # A warning explains the script's end even if nobody has set up logging.
                 self.log.warning(
-                    "this group leaves the job at step %d, as asked; %s", line.step, then
+                    "this group leaves the job at step %d, as asked; %s", line.step, consequence
                 )
             case SteppedAside(setback=Setback.LATE):
                 self.log.info("this group steps aside: %s", line.detail)
@@ -402,7 +403,7 @@ class Presence:
             case RoundOpened() | RoundDecided():
                 self._log_round(line)
 
-    def say_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
+    def log_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
         """Log it if this committed step is the first of a group that has come back."""
         member = self.replica.member
         if member == self._contributed_as or member not in contributors:
@@ -419,7 +420,7 @@ class Presence:
     def _log_round(self, line: RoundOpened | RoundDecided) -> None:
         """Log which groups a failure round has removed. Under an agent, the agent logs that."""
         quorum = self.replica.quorum
-        if self._worker or quorum is None:
+        if self._worker_name or quorum is None:
             return
         if isinstance(line, RoundOpened):
             self._open_round = _OpenRound(line, quorum, time.monotonic())
@@ -431,12 +432,12 @@ class Presence:
         before = ended.quorum.member_ids
         gone = ", ".join(member.replica_id for member in before if not quorum.is_member(member))
         if gone:
-            how = _HOW_GONE.get(ended.notice.cause, "died")
+            how = _VERB_FOR_CAUSE.get(ended.notice.cause, "died")
             took_ms = (time.monotonic() - ended.opened_at) * 1000
             text = "group %s %s (%s); others went on after %.0f ms, 0 steps lost"
             self.log.info(text, gone, how, ended.notice.detail, took_ms)
 
-    def _where(self) -> tuple[str, str, int, int]:
+    def _log_context(self) -> tuple[str, str, int, int]:
         """Return the job, group, rank and step that every log line names."""
         # The machine's step is -1 until the member knows the job's step. That is shown as 0.
         step = self._replica.step if self._replica is not None else 0
@@ -449,16 +450,16 @@ class Presence:
 
     # ---- what the ranks of a group agree on; group_presence.py overrides these three
 
-    def begin_batch(self) -> Beginning:
+    def begin_attempt(self) -> Beginning:
         """Return the attempt at a step that the script begins. All ranks of the group agree."""
         with self.changed:
             return self.replica.beginning()
 
-    def agree(self, outcome: Outcome) -> Outcome:
+    def agree_on_outcome(self, outcome: Outcome) -> Outcome:
         """Return how the attempt has ended. That is the same on every rank of the group."""
         return outcome
 
-    def _tell(self, message: object) -> None:
+    def _send_to_ranks(self, message: object) -> None:
         """Send a message to the group's other ranks. A group of one rank has none."""
         raise AssertionError(f"nobody to tell {message}")
 
@@ -469,7 +470,7 @@ class Presence:
         """Abort `fetch` if its quorum's collectives are aborted during the block, or before it."""
         with self.changed:
             self.check()
-            self._fetch = fetch
+            self._current_fetch = fetch
             if self._severed is not None and quorum_id <= self._severed:
                 fetch.abort()
         try:
@@ -477,7 +478,7 @@ class Presence:
                 yield fetch
         finally:
             with self.changed:
-                self._fetch = None
+                self._current_fetch = None
 
     def check(self) -> None:
         """Raise the error that has ended this member's part in the job, if there is one.
@@ -497,7 +498,7 @@ class Presence:
     def on_start(self, loop: asyncio.AbstractEventLoop) -> None:
         assert self._driver is not None
         self._driver.attach(loop)
-        self._paths.attach(loop)
+        self._path_watch.attach(loop)
 
     def on_open(self) -> None:
         self.feed(LinkUp())
@@ -515,7 +516,7 @@ class Presence:
     def on_close(self, detail: str) -> None:  # noqa: ARG002 - the client has logged it
         self.feed(LinkDown())
 
-    def _long_wait(self) -> LongWait | None:
+    def _describe_wait(self) -> LongWait | None:
         """Describe the collective that the training thread waits in, or return None.
 
         If the wait lasts too long, the PathWatch probes whether the peers' hosts still answer.
@@ -535,7 +536,7 @@ class Presence:
                 addresses=tuple(host_and_port(each.store) for each in replica.quorum.members),
             )
 
-    def _no_answer(self, quorum_id: QuorumId, details: Mapping[int, str]) -> None:
+    def _report_unreachable(self, quorum_id: QuorumId, details: Mapping[int, str]) -> None:
         """Report the peers whose hosts do not answer. `details` maps their ranks to error texts.
 
         The lighthouse then opens a failure round, which ends the collective that this rank is in.
@@ -563,11 +564,13 @@ def _end_script(reason: str) -> None:
         # The script runs in a restartable function, which is ended and called again instead.
         return
     # A script that is handling an exception may only be cleaning up, so it gets more time.
-    cleans_up = handled_error() is not None
-    ending = threading.Timer(CLEAN_S if cleans_up else EXIT_STUCK_S, os._exit, (ExitCode.STUCK,))
-    ending.daemon = True
-    ending.start()
-    if cleans_up:
+    is_cleaning_up = handled_error() is not None
+    exit_timer = threading.Timer(
+        CLEANUP_GRACE_S if is_cleaning_up else STUCK_EXIT_TIMEOUT_S, os._exit, (ExitCode.STUCK,)
+    )
+    exit_timer.daemon = True
+    exit_timer.start()
+    if is_cleaning_up:
         return
     sys.stderr.write(f"everstep: this process ends, because {reason}; its threads are here:\n")
     sys.stderr.flush()
@@ -582,7 +585,8 @@ def address_towards(lighthouse: str) -> str:
 
     If `lighthouse` lists several URLs, the first is used.
     """
-    parts = urlsplit(lighthouse.split(",")[0])
+    first_url, *_ = lighthouse.split(",")
+    parts = urlsplit(first_url)
     host = parts.hostname or ""
     try:
         return route_to((host, parts.port or 80))

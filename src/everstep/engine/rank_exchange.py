@@ -7,7 +7,7 @@ from everstep.errors import GroupDrained, GroupFailed, StepInterrupted
 
 # One rank may read its part of a large checkpoint for much longer than another.
 WAIT_MAX_S = 3600.0
-SAY_AFTER_S = 30.0
+WARN_AFTER_S = 30.0
 
 
 class RankExchange:
@@ -35,11 +35,11 @@ class RankExchange:
         began_at = time.monotonic()
         with presence.changed:
             evictions = presence.replica.evictions
-        has_said = False
+        has_warned = False
 
-        def meanwhile() -> None:
+        def check_wait() -> None:
             """Give up or warn if it is time to. `gather` calls this periodically while it waits."""
-            nonlocal has_said
+            nonlocal has_warned
             with presence.changed:
                 if presence.replica.has_left:
                     raise GroupDrained
@@ -48,15 +48,15 @@ class RankExchange:
             waited_s = time.monotonic() - began_at
             if waited_s > WAIT_MAX_S:
                 raise GroupFailed("the other ranks of this replica group did not answer")
-            if waited_s > SAY_AFTER_S and not has_said:
-                has_said = True
+            if waited_s > WARN_AFTER_S and not has_warned:
+                has_warned = True
                 presence.log.warning(
                     "waiting: the other ranks of this group, to make their Checkpointer or to read "
                     "their part of a checkpoint"
                 )
 
         try:
-            return presence.siblings.gather(value, meanwhile, name=name)
+            return presence.siblings.gather(value, check_wait, name=name)
         except _Interrupted:
             raise StepInterrupted("this group has lost its place in the job") from None
 

@@ -1,17 +1,11 @@
 """Brings a rank into a new quorum, and transfers the training state from members to joiners.
 
-To *settle* is to build the quorum's process group and exchange *claims*, in which each member says
-which state it has. To *lend* the state is to let joiners read the live tensors, without a copy. A
-member that does so is a *donor*. A *history* is the job's chain of committed steps, from step 0 or
-from a checkpoint, and a *founder* is a group with whose state a history begins.
+To *settle* is to build the quorum's process group (`presence.group`) and exchange claims, in which
+each member says which state it has. The donors then *lend* their state: they let the joiners read
+the live tensors, without a copy.
 
-The *machine* (the state machine in core/member/replica.py) decides what is due, and the Stepper
-then calls `Recovery`. The state itself is in live_state.py, and the transport
-(recovery/transport.py) moves its bytes.
-
-A `Presence` keeps this process in the job. `presence.replica` is the machine, `presence.changed` is
-its lock and condition, and `presence.feed` gives it an event. `presence.group` is the process
-group, and not the replica group.
+The member's state machine (`presence.replica`) decides what is due, and the Stepper then calls
+`Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.
 """
 
 import contextlib
@@ -39,7 +33,7 @@ from everstep.core.recovery import (
 from everstep.core.types import NO_ROUND, Lineage, Quorum, QuorumId, genesis
 from everstep.engine.catching_up import CatchUp
 from everstep.engine.comparison import Comparison
-from everstep.engine.fetch_watch import first_line, watched
+from everstep.engine.fetch_watch import first_line, reporting_progress
 from everstep.engine.journal import StepJournal
 from everstep.engine.lending import Lender
 from everstep.engine.live_state import Checkpoints, LiveState
@@ -58,15 +52,15 @@ from everstep.recovery.pieces import NotLent
 # A long wait is cut into slices, so that Python runs signal handlers in between.
 WAIT_SLICE_S = 0.5
 # The pause after a failed fetch doubles with each failure, between these bounds.
-FETCH_AGAIN_MIN_S = 0.05
-FETCH_AGAIN_MAX_S = 2.0
+RETRY_PAUSE_MIN_S = 0.05
+RETRY_PAUSE_MAX_S = 2.0
 # After this many steps the state is checked once for values that cannot be sent. Optimizers and the
 # script's own objects have made their state by then.
 CHECK_AFTER_STEPS = 2
 
 
 @contextlib.contextmanager
-def reporting(presence: Presence, quorum_id: QuorumId) -> Iterator[None]:
+def reporting_failure(presence: Presence, quorum_id: QuorumId) -> Iterator[None]:
     """Catch the failure of a collective in this block, and report it to the machine.
 
     The error is not re-raised, since the machine decides what happens next.
@@ -98,13 +92,14 @@ _pack = msgspec.msgpack.Encoder().encode
 _unpack = msgspec.msgpack.Decoder(RankClaim).decode
 
 
-def _check_alike(claims: Sequence[RankClaim], rank: int) -> None:
+def _check_same_setup(claims: Sequence[RankClaim], rank: int) -> None:
     """Raise ConfigError if this member's group size or transport differs from the job's.
 
     The reference is the first member that holds the state.
     """
     # A member without state claims no lineage.
-    first = next((claim for claim in claims if claim.claim.lineage is not None), claims[0])
+    holders = (each for each in claims if each.claim.lineage is not None)
+    first = next(holders, claims[0])
     if claims[rank].group_size != first.group_size:
         raise ConfigError(
             f"this replica group has {claims[rank].group_size} ranks, the others have "
@@ -142,18 +137,18 @@ class Recovery:
         # True if the fetched state is not yet proven to be the job's. It then only lets this group
         # follow the steps as a partial member (running_along.py).
         self._runs_along = False
-        self._fetch_again_s = FETCH_AGAIN_MIN_S
+        self._retry_pause_s = RETRY_PAUSE_MIN_S
         # The state is torn from the start of a fetch into this member's own tensors until a whole
         # state is applied. Meanwhile the tensors hold neither the old state nor a new one.
         self._is_torn = False
         # The machine's count of evictions when this rank last got a state to train with, or None.
         # While the count is still the same, this rank holds the job's state.
-        self._holds_state_after: int | None = None
+        self._evictions_at_load: int | None = None
         # The step of the state that the script has made, or loaded by itself.
-        self._own_step = presence.replica.config.start_step
+        self._scripts_step = presence.replica.config.start_step
         # The step of the checkpoint that was read. It is reset to None once the machine knows it.
-        self._read_step: int | None = None
-        self._is_checked = False
+        self._checkpoint_step: int | None = None
+        self._is_state_checked = False
         state.ranks = RankExchange(presence)
 
     # ---- disk
@@ -167,38 +162,41 @@ class Recovery:
 
         Once, early in the training, this also checks that the state can be saved and sent.
         """
-        if not self._is_checked and self._presence.replica.stopwatch.steps >= CHECK_AFTER_STEPS:
-            self._is_checked = True
+        if (
+            not self._is_state_checked
+            and self._presence.replica.stopwatch.steps >= CHECK_AFTER_STEPS
+        ):
+            self._is_state_checked = True
             if self._presence.replica.lighthouse or self._state.has_checkpointer:
                 self._state.check()
         if self.checkpoints.is_asked_for:
             with self._presence.timekeeper.section("checkpoint"):
                 self.checkpoints.save(self._state.save_checked())
 
-    def _hold(self, lineage: Lineage) -> None:
+    def _ensure_state(self, lineage: Lineage) -> None:
         """Make sure that this rank holds the state that its machine claims.
 
-        A founder of a history reads the checkpoint here. Raises RecoveryFailed if the state cannot
-        be had, and ConfigError if the checkpoint does not fit this script.
+        A group that begins a history reads the checkpoint here. Raises RecoveryFailed if the state
+        cannot be had, and ConfigError if the checkpoint does not fit this script.
         """
         evictions = self._presence.replica.evictions
         # Before this group joined, it may have fetched weights from the running job straight into
         # its tensors (first_weights.py).
         self._is_torn |= self.catch_up.first_weights.has_written
-        if self._holds_state_after != evictions:
-            self._read_step = None
+        if self._evictions_at_load != evictions:
+            self._checkpoint_step = None
             with self._presence.timekeeper.section("checkpoint"):
                 self._read_checkpoint(lineage)
             # An exchange among the group's ranks leaves this thread marked as computing.
             self._presence.timekeeper.mark(Activity.WAITING)
-        self._holds_state_after = evictions
+        self._evictions_at_load = evictions
         if self._is_torn:
             raise RecoveryFailed(
                 "a new history was to begin with this process's weights, but a transfer of live "
                 "state that did not end has overwritten a part of them: start this replica group "
                 "again"
             )
-        self.catch_up.took_over()
+        self.catch_up.note_state_held()
 
     @property
     def is_torn(self) -> bool:
@@ -208,34 +206,34 @@ class Recovery:
     def note_whole(self) -> None:
         """Note that this rank holds the job's state now, which has come from another group."""
         self._is_torn = False
-        self._holds_state_after = self._presence.replica.evictions
-        self._read_step = None
-        self.catch_up.took_over()
+        self._evictions_at_load = self._presence.replica.evictions
+        self._checkpoint_step = None
+        self.catch_up.note_state_held()
 
     def _read_checkpoint(self, lineage: Lineage) -> None:
         # A checkpoint must exist if the history begins at another step than the script's own state.
-        is_expected = lineage.step != self._own_step
+        is_expected = lineage.step != self._scripts_step
         read = self.checkpoints.begin_history(lineage, self._state.save, is_expected=is_expected)
         if read is not None:
-            self._read_step, state = read
+            self._checkpoint_step, state = read
             if state is not None:
                 self._state.load(state, is_from_checkpoint=True)
             self._is_torn = False
 
-    def _begins_at(self, lineage: Lineage) -> bool:
+    def _confirm_start_step(self, lineage: Lineage) -> bool:
         """Return whether `lineage` is at the loaded checkpoint's step. If not, tell the machine.
 
         The steps differ if the newest checkpoint was damaged, and an older one was read. The other
         groups take the step from this group's claim, so only this group's machine must be told.
         """
         presence = self._presence
-        step = self._read_step
+        step = self._checkpoint_step
         if step is None or step == lineage.step or presence.group_rank > 0:
-            self._read_step = None
+            self._checkpoint_step = None
             return True
         with presence.changed:
-            # During a failure round the member is *frozen*: it has reported its step to the
-            # lighthouse, and that step must not change until the round has ended.
+            # During a failure round the member has reported its step to the lighthouse, and that
+            # step must not change until the round has ended.
             if not presence.replica.is_frozen and presence.replica.lineage == lineage:
                 # Repeating this event tells the machine the step of the checkpoint that was read.
                 presence.feed(ReadyToJoin(step))
@@ -252,8 +250,8 @@ class Recovery:
         """
         presence = self._presence
         if claim.lineage is not None:
-            self._hold(claim.lineage)
-            if not self._begins_at(claim.lineage):
+            self._ensure_state(claim.lineage)
+            if not self._confirm_start_step(claim.lineage):
                 return
         with presence.changed:
             rank = presence.replica.rank
@@ -278,14 +276,14 @@ class Recovery:
         own = RankClaim(
             claim,
             presence.group_size,
-            presence.own_recovery,
+            presence.recovery_address,
             transport=presence.transport.name,
             saves_to=self.checkpoints.saves_to,
             saved_job=self.checkpoints.saved_job,
             warms_up=True,
         )
         claims = tuple(map(_unpack, group.configure(membership, _pack(own))))
-        _check_alike(claims, rank)
+        _check_same_setup(claims, rank)
         self._tell_checkpoints(quorum, claims)
         self._quorum = quorum
         self._rank = rank
@@ -295,11 +293,10 @@ class Recovery:
         ]
         if all(each.warms_up for each in claims):
             group.warm_up()
-        # `units` counts the reduction results of this step that a member's script has received. If
-        # the counts differ, `level` gives each member the results that it lacks.
+        # Some members' scripts may have received more of this step's results than others.
         units = [each.claim.units for each in claims]
         if min(units) < max(units):
-            journal.level(group, claim.units, min(units), max(units))
+            journal.share_missing_results(group, claim.units, min(units), max(units))
         presence.feed(BarrierEnded(quorum.id, tuple(each.claim for each in claims)))
         plan = self._await_plan(quorum)
         if plan is not None:
@@ -353,7 +350,7 @@ class Recovery:
             meeting=Meeting(quorum_id=quorum.id, store=quorum.store, prefix=prefix),
         )
 
-    def _meet(self) -> None:
+    def _wait_in_transfer_barrier(self) -> None:
         """Wait in the barrier at which donors and joiners meet after the transfers.
 
         With `aborts_on_notice` the barrier needs no timeout: if a member dies, the lighthouse's
@@ -374,7 +371,7 @@ class Recovery:
         started_at = time.monotonic()
         summary = ""
         joiners = plan.receivers_of(self._rank)
-        with contextlib.ExitStack() as lent:
+        with contextlib.ExitStack() as loans:
             if joiners:
                 with presence.timekeeper.section("snapshot"):
                     transfers = [
@@ -382,8 +379,8 @@ class Recovery:
                     ]
                     snapshot = self._snapshot(plan, joiners[0])
                     # Callbacks run in reverse order, so the snapshot is revoked first.
-                    lent.callback(presence.transport.withdraw, transfers[0].key)
-                    lent.callback(snapshot.revoke)
+                    loans.callback(presence.transport.withdraw, transfers[0].key)
+                    loans.callback(snapshot.revoke)
                     presence.transport.offer(snapshot, transfers)
                 names = ",".join(transfer.joiner.name for transfer in transfers)
                 summary = f"step={plan.lineage.step} to={names} bytes={snapshot.total_bytes}"
@@ -392,7 +389,7 @@ class Recovery:
             with presence.changed:
                 # For the time statistics, the coming wait counts as the machine's next action.
                 presence.timekeeper.book(presence.replica.next_move())
-            self._meet()
+            self._wait_in_transfer_barrier()
         if summary:
             presence.log.debug("sent %s send_ms=%.1f", summary, _ms_since(started_at))
 
@@ -422,9 +419,9 @@ class Recovery:
         self._runs_along = move.runs_along
         try:
             if move.runs_along:
-                self._enter(move)
+                self._fetch_as_partial(move)
             else:
-                self._fetch(move)
+                self._fetch_whole(move)
         except NotLent as error:
             presence.feed(StepAside(quorum_id, Setback.NOT_LENT, str(error)))
             return
@@ -433,36 +430,36 @@ class Recovery:
             return
         except (RecoveryFailed, RemoteProtocolError) as error:
             presence.log.warning(
-                "recovery failed: %s; trying again in %.2f s", error, self._fetch_again_s
+                "recovery failed: %s; trying again in %.2f s", error, self._retry_pause_s
             )
             presence.feed(
                 CollectiveFailed(quorum_id, move.source, f"recovery: {first_line(error)}")
             )
             with presence.changed:
-                presence.changed.wait(self._fetch_again_s)
-            self._fetch_again_s = min(2 * self._fetch_again_s, FETCH_AGAIN_MAX_S)
+                presence.changed.wait(self._retry_pause_s)
+            self._retry_pause_s = min(2 * self._retry_pause_s, RETRY_PAUSE_MAX_S)
             return
-        self._fetch_again_s = FETCH_AGAIN_MIN_S
+        self._retry_pause_s = RETRY_PAUSE_MIN_S
         if presence.group_size > 1:
             presence.feed(StateRecovered(quorum_id))
             return
-        with reporting(presence, quorum_id):
-            self._meet()
-            self._put_in_place()
+        with reporting_failure(presence, quorum_id):
+            self._wait_in_transfer_barrier()
+            self._load_fetched()
             presence.feed(StateRecovered(quorum_id))
 
-    def _enter(self, move: Recover) -> None:
-        """Fetch what this group needs to enter as a partial member. Keep it for `_put_in_place`."""
+    def _fetch_as_partial(self, move: Recover) -> None:
+        """Fetch what this group needs to enter as a partial member. Keep it for `_load_fetched`."""
         transfer = self._transfer(move.lineage, self._rank, move.donors)
         try:
             self._fetched = self.catch_up.enter(move, transfer.donors[0], transfer.key)
         finally:
             self._is_torn |= self.catch_up.has_written
 
-    def _fetch(self, move: Recover) -> None:
-        """Fetch the state from the donors, verify it, and keep it for `_put_in_place`."""
+    def _fetch_whole(self, move: Recover) -> None:
+        """Fetch the state from the donors, verify it, and keep it for `_load_fetched`."""
         # Free the values that were fetched before the join for tensors that did not exist yet.
-        self.catch_up.first_weights.spare = {}
+        self.catch_up.first_weights.unplaced_tensors = {}
         presence = self._presence
         started_at = time.monotonic()
         step = move.lineage.step
@@ -476,7 +473,10 @@ class Recovery:
         first = RecoveryReport(
             quorum_id=move.quorum.id, step=step, transport=presence.transport.name
         )
-        with presence.fetching(fetch, move.quorum.id), watched(first, names, report, self._show):
+        with (
+            presence.fetching(fetch, move.quorum.id),
+            reporting_progress(first, names, report, self._publish_report),
+        ):
             if is_in_place:
                 self._is_torn = True
             state = fetch.run()
@@ -499,10 +499,10 @@ class Recovery:
         - The history has just begun. If its founder dies, the others become founders.
         """
         replica = self._presence.replica
-        is_first = move.lineage.step <= replica.config.start_step
-        return self._presence.group_size == 1 and replica.evictions == 0 and not is_first
+        has_just_begun = move.lineage.step <= replica.config.start_step
+        return self._presence.group_size == 1 and replica.evictions == 0 and not has_just_begun
 
-    def _show(self, report: RecoveryReport) -> None:
+    def _publish_report(self, report: RecoveryReport) -> None:
         """Have the heartbeats carry this report."""
         self._presence.run(lambda now: self._presence.replica.show_recovery(report, now))
 
@@ -512,11 +512,11 @@ class Recovery:
         From here on the group holds the state, whatever becomes of the donors.
         """
         assert self._quorum is not None
-        with reporting(self._presence, self._quorum.id):
-            self._meet()
-        self._put_in_place()
+        with reporting_failure(self._presence, self._quorum.id):
+            self._wait_in_transfer_barrier()
+        self._load_fetched()
 
-    def _put_in_place(self) -> None:
+    def _load_fetched(self) -> None:
         assert self._fetched is not None
         state, summary = self._fetched
         self._fetched = None

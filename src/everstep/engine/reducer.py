@@ -30,9 +30,9 @@ from everstep.engine.copies import Copies
 from everstep.engine.engine import Engine
 from everstep.engine.inner_parallelism import (
     changes_gradients_at_the_end,
-    fsdp2_parts,
+    count_fsdp2_modules,
     parameters_in_order,
-    spread_gradient_as_parameter,
+    redistribute_gradient,
 )
 from everstep.engine.late_entries import LateEntries
 from everstep.engine.module_buffers import Broadcast, ModuleBuffers, buffers_of, parameters_of
@@ -43,7 +43,7 @@ from everstep.errors import ConfigError
 from everstep.recovery.sharded import is_sharded
 
 # A warning is logged when one step has had this many backward passes.
-PASSES_MANY = 100
+WARN_AFTER_PASSES = 100
 
 _requires_grad = operator.attrgetter("requires_grad")
 
@@ -84,14 +84,14 @@ class Reducer:
         self._parameters = parameters_in_order(module)
         self._parameter_ids = frozenset(map(id, self._parameters))
         self._is_sharded = any(map(is_sharded, self._parameters))
-        self._fsdp2_parts = fsdp2_parts(module)
+        self._fsdp2_module_count = count_fsdp2_modules(module)
         self.buffers = SharedBuffers(engine, module)
         self._stand_ins = StandIns(module)
         # In the first steps, this warns if all groups seem to train on the same batches.
         self._same_batches = SameBatches(engine.advice.same_batches)
         # A cache of buckets. The key is the `requires_grad` flags of all parameters.
         self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
-        self._hooked: set[int] = set()
+        self._hooked_ids: set[int] = set()
         self._hooks: list[RemovableHandle] = []
 
         # It is False within `no_sync()`.
@@ -107,12 +107,12 @@ class Reducer:
         self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
         # Whether all members have the same weights. If the module is wrapped after the first step,
         # this is False until its first forward pass has broadcast them.
-        self._is_shared = not (init_sync and engine.has_begun)
+        self._are_weights_shared = not (init_sync and engine.has_begun)
         self._has_begun = False
 
-        # Before the first pass, `_find_holding` finds out whether this group's ranks hold copies of
+        # Before the first pass, `_find_copies` finds out whether this group's ranks hold copies of
         # the module. If they do not, the two fields after this one stay None.
-        self._knows_holding = False
+        self._has_looked_for_copies = False
         self._copies: Copies | None = None
         self._copied_gradients: CopiedGradients | None = None
 
@@ -122,7 +122,7 @@ class Reducer:
         self.passes = 0
         self._pass: _BackwardPass | None = None
         # The ids of the backward passes that will call `_pass_ended`.
-        self._ends_noted: set[int] = set()
+        self._passes_with_callback: set[int] = set()
 
         # To overlap is to reduce buckets while the backward pass still runs. Overlapping is off:
         # - if torch's DDP or FSDP1 within the module changes the gradients at the end of the pass,
@@ -131,27 +131,27 @@ class Reducer:
         self._may_overlap = not changes_gradients_at_the_end(module)
         self._overlaps = False
 
-        self._follow_module()
+        self._install_hooks()
 
-    def _follow_module(self) -> None:
+    def _install_hooks(self) -> None:
         module = self._module
         # A restartable function that is called again may wrap the same module for a new Manager.
         earlier = _reducers[module]() if module in _reducers else None
         if earlier is not None and not earlier._engine.is_running:
-            earlier.let_go()
+            earlier.remove_hooks()
         _reducers[module] = weakref.ref(self)
 
         self._buckets()
         # With FSDP1, autograd may give a gradient to the flat parameters alone.
         for flat in flat_parameters(module):
-            self._hook(flat)
+            self._hook_parameter(flat)
         # Our hook must run before FSDP2's hook gathers the weights: ours loads a joiner's weights.
-        begin = BeforeForward(weakref.ref(self._engine), self.before_forward, module)
+        hook = BeforeForward(weakref.ref(self._engine), self.before_forward, module)
         if len(self.buffers.all):
-            begin.then = self._before_module_is_called
-        self._hooks.append(module.register_forward_pre_hook(begin, prepend=True))
+            hook.then = self._before_module_is_called
+        self._hooks.append(module.register_forward_pre_hook(hook, prepend=True))
 
-    def let_go(self) -> None:
+    def remove_hooks(self) -> None:
         """Remove all hooks, since another wrapper replaces this one."""
         for hook in self._hooks:
             hook.remove()
@@ -166,14 +166,14 @@ class Reducer:
         if is_trained not in self._buckets_for:
             trained = [parameter for parameter in self._parameters if parameter.requires_grad]
             for parameter in trained:
-                self._hook(parameter)
+                self._hook_parameter(parameter)
             self._buckets_for[is_trained] = make_buckets(trained, is_trained)
         return self._buckets_for[is_trained]
 
-    def _hook(self, parameter: torch.Tensor) -> None:
-        if id(parameter) in self._hooked:
+    def _hook_parameter(self, parameter: torch.Tensor) -> None:
+        if id(parameter) in self._hooked_ids:
             return
-        self._hooked.add(id(parameter))
+        self._hooked_ids.add(id(parameter))
         # Python does not find cycles that lead through a tensor's hooks. With a strong reference
         # the module would never be freed.
         reducer = weakref.ref(self)
@@ -181,7 +181,7 @@ class Reducer:
         def accumulated(tensor: torch.Tensor) -> None:
             alive = reducer()
             if alive is not None:
-                alive._accumulated(tensor)
+                alive._on_gradient_ready(tensor)
 
         hook = parameter.register_post_accumulate_grad_hook(accumulated)  # type: ignore[no-untyped-call]
         self._hooks.append(hook)
@@ -190,7 +190,7 @@ class Reducer:
         """Begin the step. A joiner must take over the state now, before anything is computed."""
         if not self._has_begun:
             self._has_begun = True
-            if fsdp2_parts(self._module) != self._fsdp2_parts:
+            if count_fsdp2_modules(self._module) != self._fsdp2_module_count:
                 raise ConfigError(
                     "fully_shard() was called after es.DistributedDataParallel(): shard the "
                     "module first"
@@ -207,7 +207,7 @@ class Reducer:
             self._engine.before_forward()
         differing = self.differing
         if self.late_entries.are_awaited:
-            self.late_entries.take()
+            self.late_entries.fill_in()
             # A joiner that still catches up gets several steps to create the missing submodules.
             if not self._engine.runs_along_now:
                 differing = differing or self.late_entries.lacking
@@ -217,9 +217,9 @@ class Reducer:
                 "alike everywhere; if the script changes it later, as by pruning, let "
                 "manager.current_step() say when"
             )
-        self._find_holding()
-        if not self._is_shared:
-            self._is_shared = True
+        self._find_copies()
+        if not self._are_weights_shared:
+            self._are_weights_shared = True
             self._share_initial_values()
         self._buckets()
         if self._pass is not None and not self._pass.launched:
@@ -266,14 +266,16 @@ class Reducer:
         # `accumulates` is True while `sampler.steps()` has more batches to hand out in this step.
         return self.is_syncing and not self._engine.step_so_far.accumulates
 
-    def _find_holding(self) -> None:
+    def _find_copies(self) -> None:
         """Find out whether the other ranks of this group hold copies of the module."""
-        if self._knows_holding and (self._copies is None or self._copies.is_open):
+        if self._has_looked_for_copies and (self._copies is None or self._copies.is_open):
             return
-        self._knows_holding = True
+        self._has_looked_for_copies = True
         self._copies = self._engine.holdings.begin_training(self._name)
         if self._copies is not None:
-            self._copied_gradients = CopiedGradients(self._copies.siblings, self._between_groups)
+            self._copied_gradients = CopiedGradients(
+                self._copies.siblings, self._reduce_between_groups
+            )
 
     # ---- what a joiner takes over
 
@@ -282,18 +284,18 @@ class Reducer:
 
         A joiner takes this over, since its own script may have frozen other layers so far.
         """
-        which = "".join("1" if parameter.requires_grad else "0" for parameter in self._parameters)
-        return {"which": which, "is_shared": self._is_shared}
+        flags = "".join("1" if parameter.requires_grad else "0" for parameter in self._parameters)
+        return {"which": flags, "is_shared": self._are_weights_shared}
 
-    def load_state_dict(self, theirs: dict[str, Any]) -> None:
-        own = str(self.state_dict()["which"])
-        which = theirs["which"]
-        self._is_shared = theirs["is_shared"]
-        if own == which:
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        own_flags = str(self.state_dict()["which"])
+        loaded_flags = state["which"]
+        self._are_weights_shared = state["is_shared"]
+        if own_flags == loaded_flags:
             return
-        for parameter, is_trained in zip(self._parameters, which, strict=True):
+        for parameter, is_trained in zip(self._parameters, loaded_flags, strict=True):
             parameter.requires_grad_(is_trained == "1")
-        count = sum(here != there for here, there in zip(own, which, strict=True))
+        count = sum(own != loaded for own, loaded in zip(own_flags, loaded_flags, strict=True))
         self._engine.advice.overruled(f"{count} parameters are frozen in only one of them")
 
     # ---- what the engine calls
@@ -312,7 +314,7 @@ class Reducer:
     def make_pass(self) -> None:
         """Average the gradients as they are now, and wait for the result."""
         self._reduce_rest()
-        self._complete()
+        self._wait_for_averages()
 
     def end_open_pass(self) -> None:
         if self._pass is not None:
@@ -335,39 +337,39 @@ class Reducer:
 
     # ---- within backward()
 
-    def _accumulated(self, parameter: torch.Tensor) -> None:
+    def _on_gradient_ready(self, parameter: torch.Tensor) -> None:
         """Note that autograd has added to this `.grad`, and reduce the buckets that are complete.
 
         If reentrant activation checkpoints share a layer, its hook runs several times in one pass.
         """
         if not self.is_syncing or self._engine.step_so_far.accumulates:
             return
-        if backward_pass_id() not in self._ends_noted:
-            self._note_end()
+        if backward_pass_id() not in self._passes_with_callback:
+            self._queue_end_callback()
         if self._is_sharded:
-            spread_gradient_as_parameter(parameter)
+            redistribute_gradient(parameter)
         if self._pass is None:
             self._pass = _BackwardPass(self._buckets())
-        here = self._pass
-        if id(parameter) in here.arrived:
+        backward = self._pass
+        if id(parameter) in backward.arrived:
             self._may_overlap = False
-            if here.launched:
+            if backward.launched:
                 why = (
                     "a gradient came in parts, and the first was reduced already; from now on it "
                     "waits for all"
                 )
                 self._engine.report_error(RuntimeError(why))
-        here.arrived.add(id(parameter))
+        backward.arrived.add(id(parameter))
         if parameter.is_cuda:
-            here.streams.add(torch.cuda.current_stream(parameter.device))
-        while self._overlaps and here.has_complete_bucket:
-            self._reduce_next(here)
+            backward.streams.add(torch.cuda.current_stream(parameter.device))
+        while self._overlaps and backward.has_complete_bucket:
+            self._reduce_next(backward)
 
-    def _note_end(self) -> None:
+    def _queue_end_callback(self) -> None:
         """Have the backward pass that is running call `_pass_ended` at its end."""
-        this = backward_pass_id()
-        if this not in self._ends_noted:
-            self._ends_noted.add(this)
+        pass_id = backward_pass_id()
+        if pass_id not in self._passes_with_callback:
+            self._passes_with_callback.add(pass_id)
             queue_backward_callback(self._pass_ended)
 
     def _pass_ended(self) -> None:
@@ -375,20 +377,20 @@ class Reducer:
 
         Reentrant activation checkpointing nests passes, and only the outermost one's end counts.
         """
-        around = enclosing_backward_node()
-        if around is None:
+        enclosing_node = enclosing_backward_node()
+        if enclosing_node is None:
             # torch's DDP and FSDP have end-of-pass callbacks too. One queued now runs after theirs.
             queue_backward_callback(self._outermost_pass_ended)
             return
 
         def after(*_: object) -> None:
             handle.remove()
-            self._note_end()
+            self._queue_end_callback()
 
-        handle = around.register_hook(after)
+        handle = enclosing_node.register_hook(after)
 
     def _outermost_pass_ended(self) -> None:
-        self._ends_noted.clear()
+        self._passes_with_callback.clear()
         # `accumulated` is the number of batches that `sampler.steps()` has handed out in this step.
         if self.passes and self._engine.step_so_far.accumulated:
             raise ConfigError(
@@ -397,18 +399,18 @@ class Reducer:
             )
         self._reduce_rest()
         self._overlaps = self._may_overlap and self._engine.modules.is_only_one
-        self._complete()
+        self._wait_for_averages()
 
-    def _complete(self) -> None:
+    def _wait_for_averages(self) -> None:
         """Wait until every gradient is the average.
 
         If the ranks of this group hold copies, each rank averages one slice of a bucket with the
-        other groups. `send_last` starts that for the last bucket, and `gather` collects the slices.
+        other groups, and then the ranks gather the slices.
         """
         if self._copied_gradients is not None:
-            self._copied_gradients.send_last()
+            self._copied_gradients.flush_last_bucket()
         self._engine.complete_reductions()
-        if not self._same_batches.is_known:
+        if not self._same_batches.is_done:
             self._same_batches.compare()
         if self._copied_gradients is not None:
             self._copied_gradients.gather()
@@ -416,30 +418,30 @@ class Reducer:
     def _reduce_rest(self) -> None:
         """Issue the buckets that are not launched yet, which ends the pass."""
         # `before_forward` has not run if the script has called only a part of the module.
-        self._find_holding()
-        here = self._pass or _BackwardPass(self._buckets())
+        self._find_copies()
+        backward = self._pass or _BackwardPass(self._buckets())
         self._pass = None
-        while here.launched < len(here.buckets):
-            self._reduce_next(here)
+        while backward.launched < len(backward.buckets):
+            self._reduce_next(backward)
         self.passes += 1
-        if self.passes == PASSES_MANY:
+        if self.passes == WARN_AFTER_PASSES:
             self._engine.advice.undecided(self.passes)
 
-    def _reduce_next(self, here: _BackwardPass) -> None:
-        for stream in here.streams:
+    def _reduce_next(self, backward: _BackwardPass) -> None:
+        for stream in backward.streams:
             torch.cuda.current_stream(stream.device).wait_stream(stream)
-        if here.launched == 0:
+        if backward.launched == 0:
             # Other groups may make fewer backward passes in this step, and must learn of this one.
             self._engine.uneven_passes.pass_begins(self)
-        bucket = here.buckets[here.launched]
+        bucket = backward.buckets[backward.launched]
         if self._copied_gradients is not None:
             self._copied_gradients.add(bucket)
         else:
-            self._between_groups(bucket)
-        here.launched += 1
+            self._reduce_between_groups(bucket)
+        backward.launched += 1
 
-    def _between_groups(self, bucket: Bucket) -> None:
-        if not self._same_batches.is_known and self._engine.num_participants() > 1:
+    def _reduce_between_groups(self, bucket: Bucket) -> None:
+        if not self._same_batches.is_done and self._engine.num_participants() > 1:
             self._same_batches.remember(bucket.parameters)
         self._engine.reduce(GradientReduction(bucket))
 

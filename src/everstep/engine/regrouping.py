@@ -12,7 +12,7 @@ from everstep.errors import ConfigError
 from everstep.monitor import agent_notes
 from everstep.settings.worker_environment import Grouping, grouping
 
-AGENT_ANSWERS_S = 120.0
+RESTART_TIMEOUT_S = 120.0
 
 
 def start_again_as_groups() -> None:
@@ -20,11 +20,11 @@ def start_again_as_groups() -> None:
 
     This returns at once unless an agent has started this process as one rank of a larger world. The
     process does not exit by itself, since the other nodes would take that for a failure. Raises
-    ConfigError if the process is still alive after AGENT_ANSWERS_S.
+    ConfigError if the process is still alive after RESTART_TIMEOUT_S.
     """
     if grouping() is not Grouping.WORLD or not agent_notes.ask_for_groups():
         return
-    threading.Event().wait(AGENT_ANSWERS_S)
+    threading.Event().wait(RESTART_TIMEOUT_S)
     raise ConfigError(
         "this script needs replica groups, and its agent has not started it again with them: "
         "add --replica-groups auto to `everstep run`"

@@ -1,14 +1,11 @@
 """The extra work in each step while a joiner copies the state and the others keep training.
 
 Such a joiner *runs along*, and is a *partial* member: it follows the steps without contributing.
-The members that have the state are *whole* (core/member/partial.py). A member's *standing* tells
-whether it is whole, still fetches the state, or checks it.
+The members that have the state are *whole* (core/member/partial.py).
 
 The Stepper calls this at the beginning of a step, before its vote, and at its end. At these points
-a whole member offers its state for reading (lending.py), and a partial member copies or checks that
-state (catching_up.py). The whole member from which a partial one reads is its *donor*. A partial
-member that runs into a problem (a *setback*) *steps aside*: it leaves the quorum. docs/protocol.md
-has the details, as rules P1 to P7.
+a whole member offers its state for reading (lending.py), and a partial member copies or checks the
+state of one of them, its donor (catching_up.py). docs/protocol.md has the rules, P1 to P7.
 """
 
 from typing import NoReturn
@@ -46,8 +43,8 @@ class RunningAlong:
         # The current step if its quorum has partial members, and else None. Its `partial` maps the
         # partial members' ranks to their standings. Its `is_partial` is about this group.
         self._begun: Beginning | None = None
-        # True once `_meet` has been called in this step. It runs at most once per step.
-        self._has_met = False
+        # `_end_copying` runs at most once per step.
+        self._has_ended_copying = False
         # True if the members have issued different collectives since this group began to run along.
         self.has_differed = False
 
@@ -63,7 +60,7 @@ class RunningAlong:
         """
         return self._begun is not None and self._begun.quorum_id == quorum.id
 
-    def whole_part(self, quorum: Quorum) -> tuple[ProcessGroupWithVotes, Quorum]:
+    def without_partial_members(self, quorum: Quorum) -> tuple[ProcessGroupWithVotes, Quorum]:
         """Return views of the process group and the quorum that hide the partial members."""
         if self._begun is None or not self.has_partial_members(quorum):
             return self._presence.group, quorum
@@ -72,7 +69,7 @@ class RunningAlong:
 
     def step_begun(self, begun: Beginning) -> None:
         self._begun = begun if begun.partial else None
-        self._has_met = False
+        self._has_ended_copying = False
         if begun.is_partial:
             self._catch_up.step_begun(begun, self._donor_address(begun))
         else:
@@ -86,30 +83,28 @@ class RunningAlong:
         begun = self._begun
         if begun is None or not self.has_partial_members(quorum):
             return Standing.WHOLE
-        if not self._has_met:
-            self._has_met = True
-            self._meet(begun)
+        if not self._has_ended_copying:
+            self._has_ended_copying = True
+            self._end_copying(begun)
         return self._catch_up.standing if begun.is_partial else Standing.WHOLE
 
-    def _meet(self, begun: Beginning) -> None:
+    def _end_copying(self, begun: Beginning) -> None:
         """Stop this step's copying. Partial members that are CHECKING then check their state."""
         if begun.is_partial:
-            self._catch_up.end_pass()
+            self._catch_up.stop_background_fetch()
         else:
             self._lender.at_vote(begun)
         if Standing.CHECKING not in begun.partial.values():
             return
-        # A donor whose script is not at the end of the step would never lend its state. `least`, a
-        # minimum over all members, is called here without numbers. It detects that case at once,
-        # since members compare the names of their collectives.
+        # A donor whose script is not at the end of the step would never lend its state. This empty
+        # collective detects that at once, since members compare the names of their collectives.
         self._presence.group.least(END_OF_STEP, ())
         if begun.partial.get(begun.rank) is Standing.CHECKING:
             self._catch_up.check(begun, self._donor_address(begun))
 
     def step_ended(self, outcome: Outcome) -> None:
         """End the step's lending or catching up. Call this before the optimizer steps."""
-        # `is_asked` means that a group that has not joined yet wants to read this group's state.
-        self._lender.step_ended(is_asked=outcome.is_asked)
+        self._lender.step_ended(is_state_requested=outcome.is_asked)
         if self.is_partial:
             with self._presence.changed:
                 is_whole = outcome.committed and self._presence.replica.holds_state
@@ -141,10 +136,15 @@ class RunningAlong:
         operations = [bytes(row).decode(errors="ignore").strip() for row in rows]
         if begun.is_partial:
             self.has_differed = True
-            theirs = operations[begun.donors[begun.rank]]
-            if theirs != operations[begun.rank]:
-                place = {"step": begun.batch.step, "line": script_line()}
-                self.step_aside(_ELSEWHERE.format(**place, own=operation, theirs=theirs))
+            donors_operation = operations[begun.donors[begun.rank]]
+            if donors_operation != operations[begun.rank]:
+                detail = _ELSEWHERE.format(
+                    step=begun.attempt_id.step,
+                    line=script_line(),
+                    own=operation,
+                    theirs=donors_operation,
+                )
+                self.step_aside(detail)
                 raise StepInterrupted("this group steps aside")
         # The partial member that steps aside requests a failure round, which aborts this barrier.
         # The others wait here so that it has time to count its setback, and so that the round names

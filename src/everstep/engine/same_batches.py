@@ -12,51 +12,51 @@ import torch
 from everstep.engine.buckets import local_part
 
 # The warning comes after this many steps with equal gradients, which cannot be chance.
-SAME_STEPS = 5
-NUMBERS_OF_A_GRADIENT = 64
+EQUAL_STEPS_TO_WARN = 5
+ELEMENTS_COMPARED = 64
 
 
 class SameBatches:
-    """Compares gradients before and after they are averaged. It sets `is_known` when it is done."""
+    """Compares gradients before and after they are averaged."""
 
     def __init__(self, warn: Callable[[], None]) -> None:
         self._warn = warn
         self._equal_steps = 0
-        self._own_numbers: dict[torch.Tensor, torch.Tensor] = {}
-        self.is_known = False
+        self._before_average: dict[torch.Tensor, torch.Tensor] = {}
+        self.is_done = False
 
     def remember(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Keep a few numbers of this group's own gradients, before they are averaged."""
+        """Keep a few elements of this group's own gradients, before they are averaged."""
         for parameter in parameters:
-            self._own_numbers[parameter] = _some_of_gradient(parameter)
+            self._before_average[parameter] = _first_gradient_elements(parameter)
 
     def compare(self) -> None:
-        """Compare the remembered numbers with the averages, and warn if they are always equal."""
-        own_numbers = self._own_numbers
-        self._own_numbers = {}
+        """Compare the remembered elements with the averages, and warn if they are always equal."""
+        before_average = self._before_average
+        self._before_average = {}
         # Gradients that are all zero prove nothing.
-        if not any(own.any() for own in own_numbers.values()):
+        if not any(before.any() for before in before_average.values()):
             return
-        for parameter, own in own_numbers.items():
-            if not _is_same(own, _some_of_gradient(parameter)):
-                self.is_known = True
+        for parameter, before in before_average.items():
+            if not _is_same(before, _first_gradient_elements(parameter)):
+                self.is_done = True
                 return
         self._equal_steps += 1
-        if self._equal_steps == SAME_STEPS:
-            self.is_known = True
+        if self._equal_steps == EQUAL_STEPS_TO_WARN:
+            self.is_done = True
             self._warn()
 
 
-def _is_same(own: torch.Tensor, average: torch.Tensor) -> bool:
-    if own.shape != average.shape:
+def _is_same(before: torch.Tensor, average: torch.Tensor) -> bool:
+    if before.shape != average.shape:
         return False
     # Even the average of equal numbers can differ from them by rounding.
-    return torch.allclose(own, average, rtol=8 * torch.finfo(own.dtype).eps, atol=0.0)
+    return torch.allclose(before, average, rtol=8 * torch.finfo(before.dtype).eps, atol=0.0)
 
 
-def _some_of_gradient(parameter: torch.Tensor) -> torch.Tensor:
+def _first_gradient_elements(parameter: torch.Tensor) -> torch.Tensor:
     # A hook of the script's may have taken the gradient away.
     if parameter.grad is None or parameter.grad.is_sparse:
         return torch.empty(0, device="cpu")
     # `local_part` returns this rank's shard of a DTensor, or a plain tensor as it is.
-    return local_part(parameter.grad.detach()).flatten()[:NUMBERS_OF_A_GRADIENT].clone()
+    return local_part(parameter.grad.detach()).flatten()[:ELEMENTS_COMPARED].clone()

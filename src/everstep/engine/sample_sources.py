@@ -17,7 +17,13 @@ import torch
 
 from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
 from everstep.core.types import Quorum
-from everstep.engine.header import ROW_NUMBERS, Contribution, Contributions, StepHeader, gathered
+from everstep.engine.header import (
+    ROW_NUMBERS,
+    Contribution,
+    Contributions,
+    StepHeader,
+    merge_headers,
+)
 from everstep.engine.stepper import StepResult
 
 
@@ -47,10 +53,10 @@ class SourceHeaders:
     The protocol `Reduction` in journal.py describes the methods.
     """
 
-    def __init__(self, own: dict[str, Contribution], *, is_of_backward: bool) -> None:
+    def __init__(self, by_source: dict[str, Contribution], *, is_of_backward: bool) -> None:
         self.headers = {
             name: StepHeader(contribution, is_of_backward=is_of_backward)
-            for name, contribution in own.items()
+            for name, contribution in by_source.items()
         }
         self._rows: torch.Tensor
 
@@ -85,7 +91,7 @@ class SampleSources:
         self._unnamed: collections.Counter[str] = collections.Counter()
         # The weight of the batches drawn last. A second optimizer's step uses the same batches.
         # A *weight* is the number of batches that the gradients sum up. With 0 they do not count.
-        self._weight = 1
+        self._last_weight = 1
         # These are the sources' headers in the step at hand.
         self._headers: list[SourceHeaders] = []
 
@@ -97,10 +103,11 @@ class SampleSources:
 
     def add(self, name: str, source: Samples) -> None:
         """Add a source. It replaces an earlier one of the same name."""
-        self._sources = dict(sorted({**self._sources, name: source}.items()))
+        sources = {**self._sources, name: source}
+        self._sources = dict(sorted(sources.items()))
 
     def __contains__(self, source: Samples) -> bool:
-        return any(it is source for it in self._sources.values())
+        return any(known is source for known in self._sources.values())
 
     @property
     def are_several(self) -> bool:
@@ -116,23 +123,23 @@ class SampleSources:
 
         The caller must reduce both together. With fewer than two sources, the second value is None.
         """
-        own = {name: source.contribution() for name, source in self._sources.items()}
-        if len(own) < 2:
-            return next(iter(own.values()), Contribution()), None
-        self._headers.append(SourceHeaders(own, is_of_backward=is_of_backward))
+        by_source = {name: source.contribution() for name, source in self._sources.items()}
+        if len(by_source) < 2:
+            return next(iter(by_source.values()), Contribution()), None
+        self._headers.append(SourceHeaders(by_source, is_of_backward=is_of_backward))
         # `slots` is the number of parts into which a source has divided the step's samples. It is 0
         # for a source that has not drawn.
-        drawing = [contribution for contribution in own.values() if contribution.slots]
+        drawing = [contribution for contribution in by_source.values() if contribution.slots]
         # If no source has drawn, a weight of 0 stays 0, and any other becomes 1.
-        self._weight = max((it.weight for it in drawing), default=min(self._weight, 1))
+        self._last_weight = max((row.weight for row in drawing), default=min(self._last_weight, 1))
         # The combined row needs `digest`, so that the lineage depends on the samples, and `draws`,
         # which the ranks of a group compare.
-        of_all = Contribution(
-            digest=functools.reduce(operator.xor, (it.digest for it in drawing), 0),
-            draws=sum(it.draws for it in drawing),
-            weight=self._weight,
+        combined = Contribution(
+            digest=functools.reduce(operator.xor, (row.digest for row in drawing), 0),
+            draws=sum(row.draws for row in drawing),
+            weight=self._last_weight,
         )
-        return of_all, self._headers[-1]
+        return combined, self._headers[-1]
 
     def before_vote(self) -> None:
         for source in self._sources.values():
@@ -140,7 +147,10 @@ class SampleSources:
 
     def check(self, contributions: Contributions) -> str:
         """Return why the members' samples must not commit together, or ""."""
-        reasons = (it.check(self._of(name, contributions)) for name, it in self._sources.items())
+        reasons = (
+            source.check(self._drawn_from(name, contributions))
+            for name, source in self._sources.items()
+        )
         return next(filter(None, reasons), "")
 
     def step_decided(self, decision: StepResult, *, is_skipped: bool) -> None:
@@ -148,19 +158,23 @@ class SampleSources:
 
         A GradScaler skips updates, for example. Such a step's batches count as part of the next.
         """
-        for name, source in () if is_skipped else self._sources.items():
-            if self._headers and decision.committed:
-                own = self._of(name, decision.contributions)
-                source.step_decided(dataclasses.replace(decision, contributions=own))
-            else:
-                source.step_decided(decision)
+        if not is_skipped:
+            for name, source in self._sources.items():
+                source.step_decided(self._decision_for(name, decision))
         self._headers.clear()
 
-    def _of(self, name: str, of_step: Contributions) -> Contributions:
+    def _decision_for(self, name: str, decision: StepResult) -> StepResult:
+        """Return the decision with what the members have drawn from this source."""
+        if not self._headers or not decision.committed:
+            return decision
+        drawn = self._drawn_from(name, decision.contributions)
+        return dataclasses.replace(decision, contributions=drawn)
+
+    def _drawn_from(self, name: str, of_step: Contributions) -> Contributions:
         """Return what the members have drawn from this source.
 
         If the sources have no headers of their own, that is `of_step`, the step header's content.
         """
         if not self._headers:
             return of_step
-        return gathered([it.headers[name] for it in self._headers if name in it.headers])
+        return merge_headers([each.headers[name] for each in self._headers if name in each.headers])

@@ -45,27 +45,29 @@ class _Kept:
     own: torch.Tensor
     # Each buffer's id and count of writes at the vote. They reveal a write by the script even if it
     # has left the value the same. Such a buffer must not be overwritten either.
-    marks: list[tuple[int, int]]
-    # The first group's snapshot, once it has arrived.
-    firsts: torch.Tensor | None = None
-    is_taken: bool = False
+    versions: list[tuple[int, int]]
+    # This is None until it has arrived.
+    first_groups_snapshot: torch.Tensor | None = None
+    is_applied: bool = False
 
-    def receive(self, firsts: torch.Tensor) -> None:
-        self.firsts = firsts
+    def receive(self, first_groups_snapshot: torch.Tensor) -> None:
+        self.first_groups_snapshot = first_groups_snapshot
 
-    def take(self) -> None:
+    def apply(self) -> None:
         """Write the first group's values to the buffers that are unchanged."""
-        if self.is_taken or self.firsts is None:
+        if self.is_applied or self.first_groups_snapshot is None:
             return
-        self.is_taken = True
-        marks = zip(self.buffers.places, self.marks, _marks_of(self.buffers), strict=True)
-        written = {place.name for place, then, now in marks if then != now}
-        self.buffers.write(self.firsts, spared=written, unless_changed_since=self.own)
+        self.is_applied = True
+        versions = zip(self.buffers.places, self.versions, _versions_of(self.buffers), strict=True)
+        written = {place.name for place, then, now in versions if then != now}
+        self.buffers.write(
+            self.first_groups_snapshot, skipped=written, unless_changed_since=self.own
+        )
 
-    def offer_again(self) -> None:
-        """Allow `take` once more, after the buffers were rolled back for an aborted step."""
-        self.is_taken = False
-        self.marks = _marks_of(self.buffers)
+    def allow_apply_again(self) -> None:
+        """Allow `apply` once more, after the buffers were rolled back for an aborted step."""
+        self.is_applied = False
+        self.versions = _versions_of(self.buffers)
 
 
 @dataclasses.dataclass
@@ -73,7 +75,7 @@ class _Step:
     """What has happened to the buffers since the last vote."""
 
     # This rank's values before the first pass that trained. They are restored if the step aborts.
-    before: torch.Tensor | None = None
+    rollback: torch.Tensor | None = None
     # Whether the next pass broadcasts. It is False after a pass within `no_sync()`.
     sends_next: bool = True
     has_sent: bool = False
@@ -104,7 +106,7 @@ class SharedBuffers:
 
     def state_replaced(self) -> None:
         """Drop the saved snapshots, since the module has loaded the state of another group."""
-        self._step.before = None
+        self._step.rollback = None
         self._kept = None
         self._follows_rollout = False
 
@@ -117,11 +119,11 @@ class SharedBuffers:
         False within `no_sync()`.
         """
         self._is_wrapper_called = True
-        if not self._trains or not self._can_send(copies):
-            self._take_kept()
+        if not self._is_training_pass or not self._can_send(copies):
+            self._apply_kept()
             return
         step = self._step
-        own = self._remember()
+        own = self._save_for_rollback()
         if step.sends_next:
             self._send(self.all.snapshot() if own is None else own, copies)
         step.sends_next = is_syncing
@@ -135,12 +137,12 @@ class SharedBuffers:
         """
         self._is_inner_called = True
         if self._is_wrapper_called:
-            self._remember()
+            self._save_for_rollback()
         else:
-            self._take_kept()
+            self._apply_kept()
 
     @property
-    def _trains(self) -> bool:
+    def _is_training_pass(self) -> bool:
         return self._module.training and torch.is_grad_enabled()
 
     def _can_send(self, copies: Copies | None) -> bool:
@@ -151,19 +153,19 @@ class SharedBuffers:
         # `makes_optional` turns False once the groups may ask for those at different points.
         return not holds_part and self._engine.stepper.makes_optional
 
-    def _remember(self) -> torch.Tensor | None:
+    def _save_for_rollback(self) -> torch.Tensor | None:
         """Save and return a snapshot at the step's first training pass. Else return None."""
-        if self._step.before is not None or not self._trains:
+        if self._step.rollback is not None or not self._is_training_pass:
             return None
-        self._step.before = self.all.snapshot()
-        return self._step.before
+        self._step.rollback = self.all.snapshot()
+        return self._step.rollback
 
     def _send(self, own: torch.Tensor, copies: Copies | None) -> None:
         """Broadcast the buffers from rank 0 within this group, and then from the first group."""
         # Each of the two broadcasts may append a snapshot. The last one is written to the module.
         received: list[torch.Tensor] = []
         if copies is not None:
-            own = _of_first_rank(own, copies)
+            own = _broadcast_from_rank_0(own, copies)
             received.append(own)
         if not self._engine.is_alone:
             what = "the buffers for a forward pass"
@@ -172,21 +174,21 @@ class SharedBuffers:
             )
         if not self._engine.stepper.makes_optional:
             # The broadcast was dropped: the groups turned out to make different forward passes.
-            self._take_kept()
+            self._apply_kept()
         elif received:
             self._step.has_sent = True
             shared_already = self._small.places if self._follows_rollout else ()
-            self.all.write(received[-1], spared={place.name for place in shared_already})
+            self.all.write(received[-1], skipped={place.name for place in shared_already})
             if self._kept is not None:
-                self._kept.is_taken = True
+                self._kept.is_applied = True
 
-    def _take_kept(self) -> None:
+    def _apply_kept(self) -> None:
         # Within the engine's `evaluate`, the module holds the first group's buffers already.
         if self._engine.is_evaluating:
             return
-        self._remember()
+        self._save_for_rollback()
         if self._kept is not None and not self._follows_rollout:
-            self._kept.take()
+            self._kept.apply()
         self._follows_rollout = self._module.training and not torch.is_grad_enabled()
 
     # ---- votes
@@ -200,28 +202,30 @@ class SharedBuffers:
         if is_alone and copies is None:
             return
         own = buffers.snapshot()
-        kept = _Kept(buffers, own, _marks_of(buffers))
+        kept = _Kept(buffers, own, _versions_of(buffers))
         self._step.kept = kept
-        of_group = own if copies is None else _of_first_rank(own, copies)
+        groups_snapshot = own if copies is None else _broadcast_from_rank_0(own, copies)
         if is_alone:
-            kept.receive(of_group)
+            kept.receive(groups_snapshot)
         else:
             what = "the buffers at the end of the step"
-            self._engine.reduce(Broadcast(of_group, self._engine.is_first_in, kept.receive, what))
+            self._engine.reduce(
+                Broadcast(groups_snapshot, self._engine.is_first_in, kept.receive, what)
+            )
 
     def step_decided(self, is_committed: bool) -> None:
         step = self._step
         self._step = _Step()
         if is_committed:
             self._kept = step.kept
-        elif step.before is not None:
-            self.all.write(step.before)
+        elif step.rollback is not None:
+            self.all.write(step.rollback)
             if self._kept is not None:
-                self._kept.offer_again()
+                self._kept.allow_apply_again()
         is_never_called = not self._is_wrapper_called and not self._is_inner_called
         if is_never_called and self._kept is not None:
             # The script calls only parts of the module, so no forward pass will take the values.
-            self._kept.take()
+            self._kept.apply()
 
 
 def _is_kept_for_validation(place: Place) -> bool:
@@ -231,13 +235,13 @@ def _is_kept_for_validation(place: Place) -> bool:
     return is_small and is_persistent(place.owner, place.attribute)
 
 
-def _marks_of(buffers: ModuleBuffers) -> list[tuple[int, int]]:
+def _versions_of(buffers: ModuleBuffers) -> list[tuple[int, int]]:
     tensors = (place.tensor() for place in buffers.places)
     return [(id(tensor), 0 if tensor is None else writes_to(tensor)) for tensor in tensors]
 
 
-def _of_first_rank(own: torch.Tensor, copies: Copies) -> torch.Tensor:
+def _broadcast_from_rank_0(own: torch.Tensor, copies: Copies) -> torch.Tensor:
     """Return the snapshot of rank 0 of this group."""
-    firsts = own.clone()
-    copies.share([firsts])
-    return firsts
+    snapshot = own.clone()
+    copies.share([snapshot])
+    return snapshot

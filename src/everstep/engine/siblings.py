@@ -35,12 +35,12 @@ if TYPE_CHECKING:
 TIMEOUT_MIN_S = 1800.0
 _STORE_TIMEOUT_S = 10.0
 # While `gather` waits, it checks for a failure and calls `meanwhile` at this interval.
-_LOOK_MS = 50
+_POLL_INTERVAL_MS = 50
 # After a failed collective, wait this long to be told which rank has ended.
-_CAUSE_S = 1.0
-_KEYS = "siblings "
+_CAUSE_TIMEOUT_S = 1.0
+_KEY_PREFIX = "siblings "
 
-_DO_ALIKE = (
+_SCRIPTS_DIFFER = (
     "the ranks of this replica group hold copies of one model, and their scripts differ: this one "
     "is about to do {}. Call backward(), manager.allreduce() and step() on all ranks alike, and "
     "freeze the same layers"
@@ -70,7 +70,7 @@ class Siblings:
         self._presence = presence
         self._membership = Membership(
             # A Membership needs a quorum id. A constant will do, since the siblings never change.
-            quorum_id=QuorumId(0, 1),
+            quorum_id=QuorumId(epoch=0, seq=1),
             rank=self.rank,
             size=self.size,
             store=store,
@@ -80,7 +80,7 @@ class Siblings:
         self._group = WithinGroup(self._membership, host, environ)
         self._is_connected = False
         self.is_closed = False
-        self._gatherings = itertools.count()
+        self._gather_numbers = itertools.count()
 
     def gather(
         self, value: bytes, meanwhile: Callable[[], object] = nothing, *, name: str = ""
@@ -90,19 +90,22 @@ class Siblings:
         Calls without a `name` are matched by their order, so every rank must make them. A call with
         a `name` is matched by that name, so it does not upset the order if some ranks skip it.
         """
-        key = f"{_KEYS}{name or next(self._gatherings)}"
-        me = self._membership
-        with self._errors(), self._waiting():
+        key = f"{_KEY_PREFIX}{name or next(self._gather_numbers)}"
+        membership = self._membership
+        with self._translating_errors(), self._marked_as_waiting():
             # The lambda says that the attempt to connect is never cancelled.
             client = connect_store(
-                host_and_port(me.store), lambda: False, token=me.token, keys=_KEYS
+                host_and_port(membership.store),
+                lambda: False,
+                token=membership.token,
+                keys=_KEY_PREFIX,
             )
             with contextlib.closing(client):
                 # Send this rank's value. The store replies when it has the values of all ranks.
                 client.bring(key, self.rank, self.size, value, _STORE_TIMEOUT_S)
                 poll = select.poll()
                 poll.register(client.fileno(), select.POLLIN)
-                while not poll.poll(_LOOK_MS):
+                while not poll.poll(_POLL_INTERVAL_MS):
                     self._presence.check()
                     meanwhile()
                 return client.take(key, self.size, _STORE_TIMEOUT_S)
@@ -110,20 +113,20 @@ class Siblings:
     @contextlib.contextmanager
     def collectives(self) -> Iterator[WithinGroup]:
         """Use the ranks' process group. Its errors become GroupFailed and ConfigError."""
-        with self._errors():
+        with self._translating_errors():
             if not self._is_connected:
-                with self._waiting():
+                with self._marked_as_waiting():
                     self._group.connect()
                 self._is_connected = True
             yield self._group
 
     def wait(self, work: Work) -> None:
         """Wait for an operation of the ranks' process group."""
-        with self._errors():
+        with self._translating_errors():
             if work.is_completed():
                 work.wait()
                 return
-            with self._waiting():
+            with self._marked_as_waiting():
                 work.wait(self._check)
 
     def abort(self) -> None:
@@ -140,7 +143,7 @@ class Siblings:
             raise GroupDrained
 
     @contextlib.contextmanager
-    def _waiting(self) -> Iterator[None]:
+    def _marked_as_waiting(self) -> Iterator[None]:
         """Mark this rank as waiting, so that it is not mistaken for the one that is stuck."""
         self._presence.timekeeper.mark(Activity.WAITING)
         try:
@@ -149,13 +152,13 @@ class Siblings:
             self._presence.timekeeper.mark(Activity.COMPUTING)
 
     @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
         try:
             yield
         except OperationsDiffer as error:
-            raise ConfigError(_DO_ALIKE.format(error)) from None
+            raise ConfigError(_SCRIPTS_DIFFER.format(error)) from None
         except StepInterrupted as error:
             # `check` never returns true. It ends the wait by raising, once the cause is known.
             with self._presence.changed:
-                self._presence.changed.wait_for(self._presence.check, _CAUSE_S)
+                self._presence.changed.wait_for(self._presence.check, _CAUSE_TIMEOUT_S)
             raise GroupFailed(f"this replica group has failed: a rank is lost ({error})") from None

@@ -8,36 +8,48 @@ real parameters.
 
 import contextlib
 from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import torch
 
 from everstep.collectives.torch_private import outside_of_transforms, own_parameters
 
 
+class _Slot(NamedTuple):
+    """A parameter, and its place in a submodule's `_parameters` dict, the `table`."""
+
+    table: dict[str, Any]
+    name: str
+    parameter: object
+
+    @property
+    def has_stand_in(self) -> bool:
+        current = self.table.get(self.name)
+        return current is not self.parameter and _is_stand_in(current)
+
+
 class StandIns:
     """Remembers the parameters that a module had when it was wrapped, and their attribute names."""
 
     def __init__(self, module: torch.nn.Module) -> None:
-        # A table is a submodule's `_parameters` dict. A place is (table, name, parameter).
-        tables = map(own_parameters, module.modules())
-        self._places = [(table, *entry) for table in tables for entry in table.items()]
+        self._slots = [
+            _Slot(table, name, parameter)
+            for table in map(own_parameters, module.modules())
+            for name, parameter in table.items()
+        ]
 
     @contextlib.contextmanager
     def set_aside(self) -> Iterator[None]:
         """Restore the module's own parameters and suspend torch.func transforms for the block."""
-        replaced = [
-            (table, name, parameter, table[name])
-            for table, name, parameter in self._places
-            if table.get(name) is not parameter and _is_stand_in(table.get(name))
-        ]
-        for table, name, parameter, _ in replaced:
-            table[name] = parameter
+        replaced = [(slot, slot.table[slot.name]) for slot in self._slots if slot.has_stand_in]
+        for slot, _ in replaced:
+            slot.table[slot.name] = slot.parameter
         try:
             with outside_of_transforms():
                 yield
         finally:
-            for table, name, _, stand_in in replaced:
-                table[name] = stand_in
+            for slot, stand_in in replaced:
+                slot.table[slot.name] = stand_in
 
 
 def _is_stand_in(value: object) -> bool:

@@ -1,19 +1,12 @@
 """Carries a step through the protocol, by making the moves that the member's machine asks for.
 
-The moves are: settle in a quorum, recover, reduce, vote and compare. `Stepper._drive` is the one
-loop that makes them, and everything here runs on the training thread. This file uses these words:
+The moves are: settle in a quorum (build its process group), recover, reduce, vote and compare. The
+machine is in core/member/replica.py. The Presence (presence.py) owns it, and `presence.changed` is
+its lock. `Stepper._drive` is the one loop that makes the moves, and everything here runs on the
+training thread.
 
-- The *machine* is the state machine of core/member/replica.py. The *presence* (presence.py) owns
-  it, and `presence.changed` is its lock.
-- `presence.group` is the process group that connects this rank with the same rank of the other
-  replica groups. But `presence.group_rank` and `presence.group_size` are about this replica group.
-- A member is *settled* once it has built its quorum's process group and holds the job's state.
-- A *batch* is one attempt at a step, from `begin` to `decide`.
-- A *unit* is a set of reductions whose results the script gets together (journal.py).
-- A *header* is a small matrix in which the members report their samples (header.py).
-- A joiner *runs along*, as a *partial* member, while it still copies the state (running_along.py).
-  The other members are *whole*. `whole_part` returns the process group and quorum of those alone.
-- Rank 0 of a group is its *leader*, and the other ranks are *followers*.
+`presence.group` is the process group that connects this rank with the same rank of the other
+replica groups. But `presence.group_rank` and `presence.group_size` are about this replica group.
 
 When a member fails, the thread of the link to the lighthouse aborts the collectives, and the
 machine decides what happens next. No forward or backward pass is repeated, and no result that the
@@ -51,16 +44,16 @@ from everstep.core.messages import Activity, Effect
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.buckets import GradientReduction
 from everstep.engine.comparison import NOTHING, Comparison, Verdict, are_equal, extremes
-from everstep.engine.header import Contribution, Contributions, StepHeader, gathered
+from everstep.engine.header import Contribution, Contributions, StepHeader, merge_headers
 from everstep.engine.journal import Reduction, StepJournal
 from everstep.engine.presence import Presence
-from everstep.engine.recovering import WAIT_SLICE_S, Recovery, reporting
+from everstep.engine.recovering import WAIT_SLICE_S, Recovery, reporting_failure
 from everstep.engine.running_along import RunningAlong
-from everstep.engine.vote import END_OF_STEP, numbers_of, result_of
+from everstep.engine.vote import END_OF_STEP, decode_vote, encode_vote
 from everstep.errors import ConfigError, GroupDrained, OperationsDiffer, PeerLost, StepInterrupted
 
 # After a wait of this length, the log says what the script waits for.
-SAY_WAITING_AFTER_S = 1.0
+LOG_WAIT_AFTER_S = 1.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -90,7 +83,7 @@ class StepResult:
     # The vote has let joiners in, who wait for the beginning of the next step.
     lets_in: bool = dataclasses.field(default=False, repr=False, compare=False)
     # The number of groups in the step's first reduction, or 0 if that was a reduction of gradients.
-    counted_among: int = dataclasses.field(default=0, repr=False, compare=False)
+    first_reduction_groups: int = dataclasses.field(default=0, repr=False, compare=False)
     # These groups have run along in the step.
     listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
 
@@ -100,9 +93,9 @@ class StepResult:
 
 @dataclasses.dataclass
 class _Attempt:
-    """What the Stepper gathers during one try at a step."""
+    """What the Stepper gathers during one attempt at a step."""
 
-    # The step's first reduction has a header, and so has each backward pass that begins a unit.
+    # The step's first reduction has a header (header.py), as has each backward pass.
     headers: list[StepHeader] = dataclasses.field(default_factory=list)
     # The digest of the weights that the step began with, once it is computed.
     weights: int | None = None
@@ -150,7 +143,7 @@ class Stepper:
         # first step.
         self.runs_along = False
 
-        # These belong to the batch at hand. `_begun` is None between two batches.
+        # These belong to the current attempt. `_begun` is None between two attempts.
         self._begun: Beginning | None = None
         self._journal = StepJournal()
         self._attempt = _Attempt()
@@ -160,7 +153,7 @@ class Stepper:
         # Whether `reduce_optional` may be used. It becomes False for good if the members' scripts
         # turn out to ask for optional reductions at different points.
         self.makes_optional = True
-        # The Engine sets this while the script runs its code for the end of an epoch. A batch that
+        # The Engine sets this while the script runs its end-of-epoch code. An attempt that
         # begins meanwhile does not write the checkpoint that is due.
         self.postpones_checkpoint = False
         # These keep warnings from being repeated: the reason that was logged last for the current
@@ -188,37 +181,36 @@ class Stepper:
     @property
     def contributions(self) -> Contributions:
         """What all members contributed to the backward passes whose results the script has."""
-        return gathered(self._attempt.headers)
+        return merge_headers(self._attempt.headers)
 
-    def drawn_among(self) -> Beginning:
-        """Return the batch at hand and its members, or else the batch that would begin now."""
+    def current_beginning(self) -> Beginning:
+        """Return the current attempt and its members, or else the one that would begin now."""
         with self._presence.changed:
             return self._begun or self._replica.beginning()
 
     def begin(self) -> bool:
-        """Settle in the quorum, and begin a batch. Return False if a batch is open already.
+        """Settle in the quorum, and begin an attempt. Return False if one is open already.
 
         This joins, builds a process group and recovers as needed, and is cheap otherwise. If the
-        leader has begun the batch, a follower begins it even without being settled, because the
+        leader has begun the attempt, a follower begins it even without being settled, because the
         leader's script may be waiting for the follower's.
         """
         if self._begun is not None:
             return False
         replica = self._replica
         with self._presence.changed:
-            # `leaves_alone` is set if a process that trains without a lighthouse is asked to leave.
-            if self._presence.leaves_alone or (replica.has_left and not replica.has_begun):
+            if self._presence.is_leave_requested or (replica.has_left and not replica.has_begun):
                 raise GroupDrained
         if not self.has_begun:
-            self._get_ready()
+            self._prepare_to_join()
         if not self.postpones_checkpoint:
             self.recovery.save_if_due()
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_begun)
-        self._begun = self._presence.begin_batch()
+        self._begun = self._presence.begin_attempt()
         self.along.step_begun(self._begun)
         return True
 
-    def _get_ready(self) -> None:
+    def _prepare_to_join(self) -> None:
         """Fetch a running job's weights if needed, while the others train on. Then ask to join."""
         first_weights = self.recovery.catch_up.first_weights
         first_weights.stop_watching()
@@ -226,14 +218,14 @@ class Stepper:
             first_weights.before_joining()
         self.has_begun = True
         newest = self.recovery.checkpoints.newest()
-        self._presence.feed(ReadyToJoin(newest, self.runs_along, self._presence.own_recovery))
+        self._presence.feed(ReadyToJoin(newest, self.runs_along, self._presence.recovery_address))
 
     def settle(self) -> None:
-        """Settle again if a failure has come since the batch at hand was begun.
+        """Settle again if a failure has come since the current attempt was begun.
 
-        Other members may be blocked in that batch until this one builds the new process group.
-        Between two batches nobody is, and this does nothing. To begin a batch would save the state
-        and lend it to joiners, while the script may have other weights swapped in.
+        Other members may be blocked in that attempt until this one builds the new process group.
+        Between two attempts nobody is, and this does nothing. To begin an attempt would save the
+        state and lend it to joiners, while the script may have other weights swapped in.
         """
         if self._begun is not None:
             self._drive(lambda move: isinstance(move, Reduce))
@@ -258,12 +250,14 @@ class Stepper:
             move = self._replica.next_move()
             if self._is_decided():
                 return
-        if not isinstance(move, Reduce) or self._journal.issued_in not in (None, move.quorum.id):
-            # A failure is being handled. `_drive` issues the reduction after that.
+        # While a failure is being handled, nothing is issued. `_drive` does that afterwards.
+        if not isinstance(move, Reduce):
+            return
+        if self._journal.issued_in not in (None, move.quorum.id):
             return
         # Issuing blocks until the other members have reached the same reduction.
         self._timekeeper.mark(Activity.WAITING)
-        self._collective(move.quorum, self._issue)
+        self._run_collectives(move.quorum, self._issue)
 
     def reduce_optional(self, reduction: Reduction) -> None:
         """Make a reduction that the step can do without, and block until it has ended.
@@ -284,7 +278,7 @@ class Stepper:
         self._journal.close(is_awaited=is_awaited)
 
     def complete(self) -> None:
-        """Block until the script has every result so far, or this batch has been decided."""
+        """Block until the script has every result so far, or this attempt has been decided."""
         self._journal.close(is_awaited=True)
         if not self._journal.is_given:
             self._drive(lambda _: self._journal.is_given)
@@ -310,9 +304,9 @@ class Stepper:
         if not is_decided:
             attempt.objection = find_objection()
             attempt.is_at_vote = True
-            # No move ends this call, so it returns only when the batch is decided.
+            # No move ends this call, so it returns only when the attempt is decided.
             self._drive(lambda _: False)
-        decision = self._close()
+        decision = self._end_attempt()
         if decision.committed:
             self._presence.steps_file.count(decision.step)
         return decision
@@ -320,11 +314,11 @@ class Stepper:
     def _add_header(self, *, is_of_backward: bool) -> StepHeader:
         """Return a new step header. The caller must add it to the current unit."""
         # Call this on a partial member too, since the sampler tracks what the script has used.
-        contribution, companion = self._contribution(is_of_backward)
+        contribution, extra_reduction = self._contribution(is_of_backward)
         if self.along.is_partial:
             contribution = Contribution(weight=0)
-        if companion is not None:
-            self._journal.append(companion)
+        if extra_reduction is not None:
+            self._journal.append(extra_reduction)
         header = StepHeader(contribution, is_of_backward=is_of_backward)
         self._attempt.headers.append(header)
         return header
@@ -332,10 +326,10 @@ class Stepper:
     # ---- the loop
 
     def _drive(self, is_reached: Callable[[Move], bool]) -> None:
-        """Make moves until `is_reached` accepts the next one, or the batch at hand is decided."""
+        """Make moves until `is_reached` accepts the next one, or the attempt is decided."""
         presence = self._presence
         # Half of the calls in a step find nothing to do, so WAITING is marked only at a first move.
-        is_marked = False
+        has_marked_waiting = False
         waiting_since: float | None = None
         while True:
             presence.check()
@@ -344,8 +338,8 @@ class Stepper:
                 if move is None:
                     self._timekeeper.mark(Activity.COMPUTING)
                     return
-                if not is_marked:
-                    is_marked = True
+                if not has_marked_waiting:
+                    has_marked_waiting = True
                     self._timekeeper.mark(Activity.WAITING)
                 if isinstance(move, Wait):
                     waiting_since = self._wait(move, waiting_since)
@@ -354,14 +348,14 @@ class Stepper:
                 self._journal.hand_over(move.units)
             else:
                 waiting_since = None
-                self._make(move)
+                self._make_move(move)
 
     def _next_move(self, is_reached: Callable[[Move], bool]) -> Move | _HandOver | None:
         """Return what to do next, or None if the script may go on. Call this under the lock."""
         move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
         self._timekeeper.book(move)
         # _HandOver and Apply come first even after a failure: all ranks of the group must do them.
-        given = self._given()
+        given = self._units_to_hand_over()
         if given > self._journal.given:
             return _HandOver(given)
         if isinstance(move, Apply):
@@ -372,19 +366,19 @@ class Stepper:
             raise GroupDrained
         return move
 
-    def _given(self) -> int:
-        """Return how many units of this batch the script gets. Call this under the lock.
+    def _units_to_hand_over(self) -> int:
+        """Return how many units of this attempt the script gets. Call this under the lock.
 
         The script gets these units even after a failure. The scripts of the group's other ranks get
         them too, and may then wait for this rank's script.
         """
-        return self._replica.given_in(self._begun.batch) if self._begun is not None else 0
+        return self._replica.given_in(self._begun.attempt_id) if self._begun is not None else 0
 
-    def _make(self, move: Move) -> None:
+    def _make_move(self, move: Move) -> None:
         """Make one of the machine's moves, without the lock."""
         match move:
             case Build(quorum, claim):
-                with reporting(self._presence, quorum.id):
+                with reporting_failure(self._presence, quorum.id):
                     self.recovery.settle(quorum, claim, self._journal)
             case Recover():
                 self._timekeeper.mark(Activity.RECOVERING)
@@ -400,13 +394,13 @@ class Stepper:
                 self._presence.feed(Returned())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
-                self._collective(quorum, self._reduce)
+                self._run_collectives(quorum, self._reduce)
             case Compare(quorum):
-                self._collective(quorum, self._compare)
+                self._run_collectives(quorum, self._compare)
             case Vote(quorum, must_be_no):
-                self._collective(quorum, lambda _: self._vote(quorum, must_be_no))
+                self._run_collectives(quorum, lambda _: self._vote(quorum, must_be_no))
 
-    def _collective(self, quorum: Quorum, run: Callable[[Quorum], None]) -> None:
+    def _run_collectives(self, quorum: Quorum, run: Callable[[Quorum], None]) -> None:
         """Call `run`, and report a failure of its collectives to the machine instead of raising.
 
         Raises ConfigError if this group's script has issued other operations than the others'.
@@ -414,14 +408,14 @@ class Stepper:
         try:
             run(quorum)
         except StepInterrupted as error:
-            with reporting(self._presence, quorum.id):
+            with reporting_failure(self._presence, quorum.id):
                 if isinstance(error, OperationsDiffer):
                     # Only a group of one rank may give optional reductions up here. Several ranks
                     # could learn of the mismatch at different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
                     self._blame(quorum, str(error))
-                # `reporting` catches this, and passes it to the machine.
+                # `reporting_failure` catches this, and passes it to the machine.
                 raise
 
     def _give_up_optional(self, quorum: Quorum) -> None:
@@ -460,11 +454,11 @@ class Stepper:
             # This always raises StepInterrupted. A partial member that differs steps aside.
             self.along.blame(operation)
         group = self._presence.group
-        odd, what = self._comparison.find_odd(group, quorum.member_ids, operation)
+        odd_ranks, what = self._comparison.find_odd_scripts(group, quorum.member_ids, operation)
         text = f"the scripts of the replica groups differ after step {self._replica.step}: {what}. "
-        if group.rank in odd:
-            raise ConfigError(text + _DO_ALIKE) from None
-        raise PeerLost(text, odd[0]) from None
+        if group.rank in odd_ranks:
+            raise ConfigError(text + _HOW_TO_KEEP_SCRIPTS_ALIKE) from None
+        raise PeerLost(text, odd_ranks[0]) from None
 
     def _wait(self, move: Wait, since: float | None) -> float:
         """Wait a little for the machine to change. Return the time at which the whole wait began.
@@ -475,7 +469,7 @@ class Stepper:
         if since is None:
             since = now
             self._logged_wait = ""
-        elif now - since >= SAY_WAITING_AFTER_S and move.why != self._logged_wait:
+        elif now - since >= LOG_WAIT_AFTER_S and move.why != self._logged_wait:
             self._logged_wait = move.why
             # The group's other ranks wait for the same thing, so only the leader logs it.
             if self._presence.group_rank == 0:
@@ -484,7 +478,7 @@ class Stepper:
         return since
 
     def _issue(self, quorum: Quorum) -> None:
-        self._journal.issue_pending(*self.along.whole_part(quorum))
+        self._journal.issue_pending(*self.along.without_partial_members(quorum))
         # If issuing raises, the thread stays marked as WAITING on purpose. The time accounting uses
         # that mark to compute how long the failure went undetected.
         self._timekeeper.mark(Activity.COMPUTING)
@@ -494,37 +488,39 @@ class Stepper:
 
         The script gets the results once the machine has counted the unit as complete.
         """
-        self._journal.issue_pending(*self.along.whole_part(quorum))
+        self._journal.issue_pending(*self.along.without_partial_members(quorum))
         if self._attempt.headers:
             # The digest is computed now, while the other members' gradients are on their way.
-            self._attempt.weights = self._attempt.weights or self._weights()
+            self._attempt.weights = self._attempt.weights or self._weights_digest()
         self._journal.wait_next()
         self._presence.feed(UnitReduced(quorum.id, self._journal.given))
         with self._presence.changed:
-            given = self._given()
+            given = self._units_to_hand_over()
         self._journal.hand_over(given)
 
     def _vote(self, quorum: Quorum, must_be_no: bool) -> None:
         """Hand in this rank's ballot. If that completes this group's vote, start its allreduce."""
         objection = self._attempt.objection
         if must_be_no and not objection:
-            _, whole = self.along.whole_part(quorum)
+            _, whole = self.along.without_partial_members(quorum)
             objection = f"{len(whole.members)} replica groups are fewer than min_replicas"
-        vote = self._cast(self._ballot(objection, self.along.before_vote(quorum)))
+        vote = self._cast_ballot(self._ballot(objection, self.along.before_vote(quorum)))
         if vote is None:
             return
         self._timekeeper.wait_for_vote()
-        numbers = numbers_of(vote, self._comparison.settings())
+        numbers = encode_vote(vote, self._comparison.settings())
         group = self._presence.group
         # `standing` says how far a group has copied the state. It is sent only if the quorum has
         # partial members.
         if vote.standing is None:
-            ended = result_of(quorum.id, group.least(END_OF_STEP, numbers))
+            ended = decode_vote(quorum.id, group.least(END_OF_STEP, numbers))
         else:
-            ended = result_of(quorum.id, *group.least_and_each(END_OF_STEP, numbers, vote.standing))
+            ended = decode_vote(
+                quorum.id, *group.least_and_each(END_OF_STEP, numbers, vote.standing)
+            )
         self._presence.feed(ended)
 
-    def _cast(self, ballot: Ballot) -> VoteCast | None:
+    def _cast_ballot(self, ballot: Ballot) -> VoteCast | None:
         """Give the machine the ballot. Return the group's vote if this rank must issue it now."""
         vote: VoteCast | None = None
 
@@ -538,10 +534,10 @@ class Stepper:
 
     def _compare(self, quorum: Quorum) -> None:
         """Find out which settings or weights differ, after a vote with unequal digests."""
-        group, whole = self.along.whole_part(quorum)
+        group, whole = self.along.without_partial_members(quorum)
         members = whole.member_ids
-        self._level_settings(quorum)
-        if are_equal(*group.least("the weights", extremes(self._weights()))):
+        self._take_over_settings(quorum)
+        if are_equal(*group.least("the weights", extremes(self._weights_digest()))):
             self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
             return
         names = [member.replica_id for member in members]
@@ -551,8 +547,7 @@ class Stepper:
         has_no_majority = finding.verdict is Verdict.NO_MAJORITY
         difference = Difference.NONE
         if finding.verdict is Verdict.ROUNDING or (has_no_majority and self._comparison.levels):
-            # All members take over the weights of the first one. `levels` is the setting that
-            # allows this when nobody can tell whose weights are right.
+            # All members take over the weights of the first one.
             self._comparison.level(group)
         elif has_no_majority:
             difference = Difference.NO_MAJORITY
@@ -563,13 +558,12 @@ class Stepper:
         self._presence.feed(Compared(quorum.id, difference, "" if is_in_majority else finding.text))
         if difference is Difference.NO_MAJORITY:
             # Nobody may leave before all have noted the verdict. A slower member would take that
-            # for an ordinary departure, and train on.
-            # This collective serves only as a barrier.
+            # for an ordinary departure, and train on. So this collective serves as a barrier.
             group.least("that all stop", [0])
 
-    def _level_settings(self, quorum: Quorum) -> None:
+    def _take_over_settings(self, quorum: Quorum) -> None:
         """Take over the optimizers' settings of the group that has been in the job for longest."""
-        group, whole = self.along.whole_part(quorum)
+        group, whole = self.along.without_partial_members(quorum)
         members = whole.member_ids
         oldest = min(range(len(members)), key=lambda rank: members[rank].incarnation)
         overruled = self._comparison.level_settings(group, oldest)
@@ -579,76 +573,78 @@ class Stepper:
 
     def _ballot(self, objection: str, standing: Standing) -> Ballot:
         """Return this rank's vote, with a record of how the rank has computed the step."""
-        # The needed units are those that are not optional.
-        first = self._journal.needed_units[0]
+        first_unit = self._journal.needed_units[0]
         contributions = self.contributions
         digest = self._journal.made_by()
-        assert first.issued_in is not None
+        assert first_unit.issued_in is not None
         for header in self._attempt.headers:
             digest = header.digest(digest)
         return Ballot(
             objection=objection,
-            reduced_in=first.issued_in,
+            reduced_in=first_unit.issued_in,
             contributors=len(contributions),
             samples=digest,
-            weights=self._attempt.weights or self._weights(),
+            weights=self._attempt.weights or self._weights_digest(),
             shares=contributions.shares() if self._presence.group_size > 1 else b"",
             ends_iteration=self._ends_iteration(),
             standing=standing,
-            is_asked=self.recovery.lender.is_asked,
+            is_asked=self.recovery.lender.is_state_requested,
         )
 
-    def _weights(self) -> int | None:
+    def _weights_digest(self) -> int | None:
         """Return the digest of the part of the weights that this step compares, or None."""
         if self._presence.group.size == 1 or self._begun is None or self.along.is_partial:
             return None
-        digest = self._comparison.digest(self._begun.batch.step)
+        digest = self._comparison.digest(self._begun.attempt_id.step)
         return None if digest == NOTHING else digest
 
     # ---- decisions
 
     def _is_decided(self) -> bool:
-        """Return whether the machine has moved past the batch at hand. Call this under the lock."""
-        return self._begun is not None and self._begun.batch != self._replica.batch
+        """Return whether the machine has moved past this attempt. Call this under the lock."""
+        return self._begun is not None and self._begun.attempt_id != self._replica.attempt_id
 
-    def _close(self) -> StepResult:
-        """End the decided batch, and return the result that all ranks of this group return."""
+    def _end_attempt(self) -> StepResult:
+        """End the decided attempt, and return the result that all ranks of this group return."""
         assert self._begun is not None
         begun = self._begun
-        batch = begun.batch
+        attempt_id = begun.attempt_id
         with self._presence.changed:
             replica = self._replica
             step = replica.step
-            is_evicted = replica.evictions != batch.evictions
+            is_evicted = replica.evictions != attempt_id.evictions
             lets_in = replica.lets_in and not replica.is_settled
-            is_asked = replica.is_asked
-        is_committed = not is_evicted and step == batch.step + 1
-        why = "" if is_committed else self._why_not(is_evicted)
+            is_state_requested = replica.is_state_requested
+        is_committed = not is_evicted and step == attempt_id.step + 1
+        why = "" if is_committed else self._abort_reason(is_evicted)
         saves = is_committed and self.recovery.checkpoints.is_due(step)
-        outcome = self._presence.agree(Outcome(is_committed, step, why, saves, lets_in, is_asked))
+        outcome = self._presence.agree_on_outcome(
+            Outcome(is_committed, step, why, saves, lets_in, is_state_requested)
+        )
         self.along.step_ended(outcome)
         contributions = self.contributions if outcome.committed else Contributions()
-        first = self._attempt.headers[0]
+        first_header = self._attempt.headers[0]
         self._journal.clear()
         self._begun = None
         self._attempt = _Attempt()
         self._timekeeper.step_ended()
-        # `outcome.step` is -1 if the group has lost its state.
         return StepResult(
-            outcome.committed,
-            max(outcome.step, batch.step),
-            len(contributions),
-            outcome.why,
+            committed=outcome.committed,
+            step=max(outcome.step, attempt_id.step),
+            participants=len(contributions),
+            why=outcome.why,
             contributions=contributions,
             saves=outcome.saves,
-            is_left_out=outcome.step < 0,
-            counted_among=0 if first.is_of_backward else len(first.contributions),
+            is_left_out=outcome.has_lost_state,
+            first_reduction_groups=0
+            if first_header.is_of_backward
+            else len(first_header.contributions),
             ran_along=begun.is_partial,
             lets_in=outcome.lets_in,
             listeners=begun.partial_members,
         )
 
-    def _why_not(self, is_evicted: bool) -> str:
+    def _abort_reason(self, is_evicted: bool) -> str:
         """Return a message that says why the step has not committed."""
         if is_evicted:
             return (
@@ -658,7 +654,7 @@ class Stepper:
         return self._replica.objection or self._attempt.objection or "another member voted no"
 
 
-_DO_ALIKE = (
+_HOW_TO_KEEP_SCRIPTS_ALIKE = (
     "Freeze and unfreeze layers, call backward() and manager.allreduce in all groups at the same "
     "step: let manager.current_step() decide, not a count of the script's own or this group's "
     "data. Run a forward pass of one group alone under torch.no_grad()"

@@ -45,12 +45,12 @@ from everstep.settings.config import is_loopback
 # The ranks of joiner and donor in their own process group.
 JOINER = 0
 DONOR = 1
-# The number of chunks in flight while the next one is copied and hashed.
-AHEAD = 2
+# This many chunks travel while the next one is copied and hashed.
+CHUNKS_IN_FLIGHT = 2
 # The manifest's size is sent as an integer of this many bytes.
 _SIZE_BYTES = 8
 # `close` waits this long for each thread that serves a joiner.
-_JOIN_S = 5.0
+_THREAD_JOIN_TIMEOUT_S = 5.0
 
 _log = logging.getLogger("everstep.recovery")
 
@@ -62,7 +62,7 @@ class GroupTransport:
 
     def __init__(self) -> None:
         self._place = Place(host="")
-        self._giving: dict[_Pair, threading.Thread] = {}
+        self._serving: dict[_Pair, threading.Thread] = {}
 
     def open(self, place: Place) -> str:
         self._place = place
@@ -70,20 +70,25 @@ class GroupTransport:
         return ""
 
     def offer(self, snapshot: Snapshot, transfers: Sequence[Transfer]) -> None:
-        self._giving = {pair: thread for pair, thread in self._giving.items() if thread.is_alive()}
+        self._serving = {
+            pair: thread for pair, thread in self._serving.items() if thread.is_alive()
+        }
         for transfer in transfers:
             # `transfer.rank` is this member's own rank. Only the first donor serves the joiner.
             if transfer.rank == transfer.donors[0].rank:
                 pair = _Pair(self._place, transfer, DONOR)
                 arguments = pair, snapshot, transfer.joiner.name
                 thread = threading.Thread(
-                    target=_give, args=arguments, name="everstep-recovery-group", daemon=True
+                    target=_serve_joiner,
+                    args=arguments,
+                    name="everstep-recovery-group",
+                    daemon=True,
                 )
                 thread.start()
-                self._giving[pair] = thread
+                self._serving[pair] = thread
 
     def withdraw(self, key: str) -> None:
-        for pair in self._giving:
+        for pair in self._serving:
             if pair.key == key:
                 pair.abort()
 
@@ -91,10 +96,10 @@ class GroupTransport:
         return GroupFetch(_Pair(self._place, transfer, JOINER), transfer.donors[0].name, arrival)
 
     def close(self) -> None:
-        for pair in self._giving:
+        for pair in self._serving:
             pair.abort()
-        for thread in self._giving.values():
-            thread.join(_JOIN_S)
+        for thread in self._serving.values():
+            thread.join(_THREAD_JOIN_TIMEOUT_S)
 
 
 class _Pair:
@@ -115,7 +120,7 @@ class _Pair:
             token=place.token,
         )
 
-    def meet(self) -> None:
+    def connect(self) -> None:
         """Connect to the other end. Each end proves that it knows the job token."""
         self.group.configure(self._membership)
         # The signed text includes this transfer's key, so another transfer's proof is not valid.
@@ -140,7 +145,8 @@ class _Pair:
     def receive(self, size: int) -> tuple[bytearray, Work]:
         """Begin to receive `size` bytes. The buffer has them once the work has completed."""
         buffer = bytearray(size)
-        return buffer, self.group.broadcast(_as_tensor(buffer), 1 - self._rank)
+        other_end = DONOR if self._rank == JOINER else JOINER
+        return buffer, self.group.broadcast(_as_tensor(buffer), other_end)
 
     def receive_now(self, size: int) -> bytearray:
         buffer, work = self.receive(size)
@@ -152,11 +158,11 @@ class _Pair:
         self.group.abort(self._membership.quorum_id)
 
 
-def _give(pair: _Pair, snapshot: Snapshot, joiner: str) -> None:
+def _serve_joiner(pair: _Pair, snapshot: Snapshot, joiner: str) -> None:
     """Send the snapshot to one joiner. This runs on a thread of its own in the donor."""
     try:
         manifest = bytearray(snapshot.manifest_bytes)
-        pair.meet()
+        pair.connect()
         pair.send(bytearray(len(manifest).to_bytes(_SIZE_BYTES, "little"))).wait()
         pair.send(manifest).wait()
         if snapshot.chunk_count:
@@ -172,34 +178,35 @@ def _give(pair: _Pair, snapshot: Snapshot, joiner: str) -> None:
 
 def _send_chunks(pair: _Pair, snapshot: Snapshot) -> None:
     """Send the chunks that the joiner does not have already."""
-    held = pair.receive_now(snapshot.chunk_count * DIGEST_BYTES)
-    follows = bytearray(snapshot.chunk_count)
+    joiners_digests = pair.receive_now(snapshot.chunk_count * DIGEST_BYTES)
+    is_sent = bytearray(snapshot.chunk_count)
     for index in range(snapshot.chunk_count):
-        digest = held[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
-        follows[index] = not any(digest) or digest != snapshot.digest(index)
-    _check_lent(snapshot)
-    pair.send(follows).wait()
-    sending = deque[Work]()
-    for index in itertools.compress(range(snapshot.chunk_count), follows):
+        digest = joiners_digests[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
+        has_no_copy = not any(digest)
+        is_sent[index] = has_no_copy or digest != snapshot.digest(index)
+    _check_not_revoked(snapshot)
+    pair.send(is_sent).wait()
+    in_flight = deque[Work]()
+    for index in itertools.compress(range(snapshot.chunk_count), is_sent):
         chunk = b"".join(snapshot.chunk(index))
         buffer = bytearray().join([chunk, digest_of([memoryview(chunk)])])
         # This check must follow the copy: the memory of a revoked snapshot may have changed.
-        _check_lent(snapshot)
-        sending.append(pair.send(buffer))
-        if len(sending) > AHEAD:
-            sending.popleft().wait()
-    for work in sending:
+        _check_not_revoked(snapshot)
+        in_flight.append(pair.send(buffer))
+        if len(in_flight) > CHUNKS_IN_FLIGHT:
+            in_flight.popleft().wait()
+    for work in in_flight:
         work.wait()
 
 
-def _check_lent(snapshot: Snapshot) -> None:
+def _check_not_revoked(snapshot: Snapshot) -> None:
     """Raise if the donor has revoked the snapshot, which it does before it changes any tensor."""
     if snapshot.is_revoked:
         raise StepInterrupted("withdrawn in the middle")
 
 
 class GroupFetch:
-    """One try to fetch the state from a donor. It is a Fetching (recovery/transport.py)."""
+    """One fetch of the state from a donor. It is a Fetching (recovery/transport.py)."""
 
     def __init__(self, pair: _Pair, donor: str, arrival: Arrival) -> None:
         self._pair = pair
@@ -214,7 +221,7 @@ class GroupFetch:
 
     def run(self) -> dict[str, object]:
         try:
-            self._pair.meet()
+            self._pair.connect()
             size = int.from_bytes(self._pair.receive_now(_SIZE_BYTES), "little")
             if not 0 < size <= Limits().manifest_bytes:
                 raise RemoteProtocolError(
@@ -240,35 +247,35 @@ class GroupFetch:
         """Send the digests of the chunks that this joiner may have, and receive all it lacks."""
         arrival = self._arrival
         count = arrival.chunk_count
-        held = [
+        joiners_digests = [
             arrival.own_digest(i) if arrival.may_have(i) else bytes(DIGEST_BYTES)
             for i in range(count)
         ]
-        self._pair.send(bytearray(b"".join(held))).wait()
-        coming = deque[tuple[int, bytearray, Work]]()
-        for index, does_follow in enumerate(self._pair.receive_now(count)):
-            if not does_follow:
+        self._pair.send(bytearray(b"".join(joiners_digests))).wait()
+        in_flight = deque[tuple[int, bytearray, Work]]()
+        for index, is_sent in enumerate(self._pair.receive_now(count)):
+            if not is_sent:
                 # The donor has found that this joiner's own copy of the chunk has the right digest.
                 arrival.verified(index)
                 continue
             buffer, work = self._pair.receive(arrival.chunks.size(index) + DIGEST_BYTES)
-            coming.append((index, buffer, work))
-            if len(coming) > AHEAD:
-                self._land(*coming.popleft())
-        for each in coming:
-            self._land(*each)
+            in_flight.append((index, buffer, work))
+            if len(in_flight) > CHUNKS_IN_FLIGHT:
+                self._store_chunk(*in_flight.popleft())
+        for each in in_flight:
+            self._store_chunk(*each)
 
-    def _land(self, index: int, buffer: bytearray, work: Work) -> None:
+    def _store_chunk(self, index: int, buffer: bytearray, work: Work) -> None:
         """Wait for a chunk, copy it to its place, and verify it by the digest that follows it."""
         work.wait()
-        begin = 0
+        size = 0
         for piece in self._arrival.chunk(index):
-            piece[:] = memoryview(buffer)[begin : begin + len(piece)]
-            begin += len(piece)
-        # Now `begin` is the chunk's size, and the rest of the buffer is the digest.
-        if not self._arrival.landed(index, bytes(buffer[begin:])):
+            piece[:] = memoryview(buffer)[size : size + len(piece)]
+            size += len(piece)
+        digest = bytes(buffer[size:])
+        if not self._arrival.landed(index, digest):
             raise RecoveryFailed(f"chunk {index} from {self._donor} arrived damaged")
-        self.report.bytes_from[self._donor] = self.report.bytes_from.get(self._donor, 0) + begin
+        self.report.bytes_from[self._donor] = self.report.bytes_from.get(self._donor, 0) + size
 
 
 def _as_tensor(buffer: bytearray) -> Tensor:
@@ -276,7 +283,7 @@ def _as_tensor(buffer: bytearray) -> Tensor:
     return torch.frombuffer(buffer, dtype=torch.uint8)
 
 
-_OURS: dict[str, Callable[[], RecoveryTransport]] = {
+_BUILT_IN: dict[str, Callable[[], RecoveryTransport]] = {
     "http": HttpTransport,
     "process_group": GroupTransport,
 }
@@ -289,13 +296,13 @@ def transport_for(choice: object) -> RecoveryTransport:
     """
     if isinstance(choice, RecoveryTransport):
         return choice
-    if not isinstance(choice, str) or choice not in _OURS:
+    if not isinstance(choice, str) or choice not in _BUILT_IN:
         raise ConfigError(
-            f"recovery_transport={choice!r} is unknown; use {' or '.join(map(repr, _OURS))}, "
+            f"recovery_transport={choice!r} is unknown; use {' or '.join(map(repr, _BUILT_IN))}, "
             "or an object of your own with name, open, offer, withdraw, fetch and close "
             "(`everstep help recovery`)"
         )
-    return _OURS[choice]()
+    return _BUILT_IN[choice]()
 
 
 def open_transport(transport: RecoveryTransport, place: Place) -> str:

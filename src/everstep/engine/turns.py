@@ -36,77 +36,79 @@ class Turns:
 
     def __init__(self) -> None:
         # Each optimizer's letter, by the optimizer's name.
-        self._letters: dict[str, str] = {}
-        # The letter that an iteration begins with.
-        self._first = ANY_OPTIMIZER
+        self._letter_of: dict[str, str] = {}
+        self._first_turn = ANY_OPTIMIZER
         # The letters of the last steps, with the oldest one first.
-        self._taken = ""
-        # Counts the steps from the beginning of the first iteration, and is not reset. An iteration
-        # ends whenever it is a multiple of `_length`.
-        self._since = 0
+        self._recent_turns = ""
+        # The steps since the beginning of the first iteration.
+        self._step_count = 0
         # How many steps an iteration has, or 0 while that is not known.
-        self._length = 0
+        self._iteration_length = 0
 
     def add(self, optimizer: str) -> str:
         """Return the letter for this name. An optimizer that is made anew keeps its letter."""
-        next_letter = chr(ord(FIRST_OPTIMIZER) + len(self._letters))
-        return self._letters.setdefault(optimizer, next_letter)
+        next_letter = chr(ord(FIRST_OPTIMIZER) + len(self._letter_of))
+        return self._letter_of.setdefault(optimizer, next_letter)
 
     def take(self, letter: str) -> None:
         """Note whose turn the step at hand is."""
-        if self._since == 0:
-            self._first = letter
-        self._taken = (self._taken + letter)[-STEPS_KEPT:]
-        self._since += 1
-        self._length = self._find_length()
-        if self._length and self._since % self._length == 0:
-            # An iteration seems to end here. Check that it began with the expected letter.
-            begins_with = self._taken[-self._length]
-            if self._first == ANY_OPTIMIZER:
-                self._first = begins_with
-            elif begins_with not in (self._first, ANY_OPTIMIZER):
+        if self._step_count == 0:
+            self._first_turn = letter
+        self._recent_turns = (self._recent_turns + letter)[-STEPS_KEPT:]
+        self._step_count += 1
+        self._iteration_length = self._find_length()
+        if self._is_at_boundary:
+            # Check that the iteration which seems to end here began with the expected letter.
+            begins_with = self._recent_turns[-self._iteration_length]
+            if self._first_turn == ANY_OPTIMIZER:
+                self._first_turn = begins_with
+            elif begins_with not in (self._first_turn, ANY_OPTIMIZER):
                 # The script has changed its order. Look for the iteration's end one step later.
-                self._since -= 1
+                self._step_count -= 1
 
     def ends_iteration(self) -> bool:
         """Return whether the next step begins an iteration, as far as the steps so far tell."""
-        if len(self._taken) == 1:
+        if len(self._recent_turns) == 1:
             # Many scripts reduce the loss after each step, for their log. After only one step it is
             # not known yet whether this script does.
             return False
-        known = set(self._taken) - {ANY_OPTIMIZER}
-        has_one_optimizer = len(self._letters) < 2 and not known & {BY_SCRIPT, ONLY_REDUCTIONS}
+        known = set(self._recent_turns) - {ANY_OPTIMIZER}
+        has_one_optimizer = len(self._letter_of) < 2 and not known & {BY_SCRIPT, ONLY_REDUCTIONS}
         if has_one_optimizer or known == {BY_SCRIPT}:
             # Every step ends an iteration, except a skipped step. A skipped step may really be a
             # zero_grad() between two backward passes, with the weights temporarily changed.
-            return not self._taken.endswith(ANY_OPTIMIZER)
+            return not self._recent_turns.endswith(ANY_OPTIMIZER)
         if len(known) < 2:
             # Another optimizer may still take its turn, unless none has in STEPS_KEPT steps.
-            return len(self._taken) == STEPS_KEPT
-        return self._length > 0 and self._since % self._length == 0
+            return len(self._recent_turns) == STEPS_KEPT
+        return self._is_at_boundary
+
+    @property
+    def _is_at_boundary(self) -> bool:
+        return self._iteration_length > 0 and self._step_count % self._iteration_length == 0
 
     def _find_length(self) -> int:
         """Return the length of the shortest sequence that repeats at least twice, or 0."""
-        known = self._taken.lstrip(ANY_OPTIMIZER)
-        for taken in (known, known[-STEPS_RECENT:]):
-            for length in range(2, len(taken) // 2 + 1):
+        known = self._recent_turns.lstrip(ANY_OPTIMIZER)
+        for turns in (known, known[-STEPS_RECENT:]):
+            for length in range(2, len(turns) // 2 + 1):
                 # Letters repeat every `length` steps if a shift by that much changes nothing.
-                if _are_alike(taken[length:], taken[:-length]):
+                if _letters_match(turns[length:], turns[:-length]):
                     return length
         return 0
 
     def state_dict(self) -> dict[str, object]:
-        return {"taken": self._taken, "first": self._first, "since": self._since}
+        return {"taken": self._recent_turns, "first": self._first_turn, "since": self._step_count}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take over the turns of a group that is between two iterations, as this one is."""
-        self._taken = state["taken"]
-        self._first = state["first"]
-        self._since = state["since"]
-        self._length = self._find_length()
+        self._recent_turns = state["taken"]
+        self._first_turn = state["first"]
+        self._step_count = state["since"]
+        self._iteration_length = self._find_length()
 
 
-def _are_alike(one: str, other: str) -> bool:
+def _letters_match(one: str, other: str) -> bool:
     """Return whether two strings are equal, where ANY_OPTIMIZER matches any letter."""
     if one == other:
         return True

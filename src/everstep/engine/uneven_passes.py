@@ -31,7 +31,7 @@ _MODULE = 0
 # How many passes the member's own script has made in this step.
 _OWN_PASSES = 1
 # From this index on, there is one flag for each module: whether the member has filled in for it.
-_FILLED = 2
+_FILLED_IN_FLAGS = 2
 
 
 class Passes(Protocol):
@@ -49,6 +49,11 @@ class Passes(Protocol):
         """Average the gradients as they are now, and wait for the result."""
 
 
+class Announce(Protocol):
+    def __call__(self, numbers: torch.Tensor, *, waits: bool) -> None:
+        """Reduce an Announcement of these numbers. With `waits`, block until that is done."""
+
+
 class Announcement(TensorReduction):
     """Tells the other members of this one's next backward pass, or that it has made its last.
 
@@ -57,14 +62,14 @@ class Announcement(TensorReduction):
     """
 
     def __init__(
-        self, numbers: torch.Tensor, everybody: Callable[[], ReconfigurableProcessGroup]
+        self, numbers: torch.Tensor, full_group: Callable[[], ReconfigurableProcessGroup]
     ) -> None:
         super().__init__(numbers, ReduceOp.MAX, is_average=False)
-        self._everybody = everybody
+        self._full_group = full_group
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:  # noqa: ARG002
         # Use the process group of all members, whichever one the caller has passed.
-        return super().issue(self._everybody(), quorum)
+        return super().issue(self._full_group(), quorum)
 
 
 @dataclasses.dataclass
@@ -89,9 +94,8 @@ class UnevenPasses:
     def __init__(
         self,
         modules: Callable[[], Sequence[Passes]],
-        announce: Callable[[torch.Tensor, bool], None],
+        announce: Announce,
     ) -> None:
-        """`announce(numbers, waits)` reduces an Announcement. With `waits` it blocks until done."""
         self._modules = modules
         self._announce = announce
         # Whether passes are announced. All members agree on this, since it changes only when a step
@@ -108,18 +112,21 @@ class UnevenPasses:
         That is so once a group has come or gone, in a loop with several passes in a step. Call this
         after every commit with the step's members, so that all of them get the same answer.
         """
-        description = [len(members), max((member.incarnation for member in members), default=0)]
-        self.first_members = self.first_members or description
-        return self.are_announced and description != self.first_members
+        count_and_newest = [
+            len(members),
+            max((member.incarnation for member in members), default=0),
+        ]
+        self.first_members = self.first_members or count_and_newest
+        return self.are_announced and count_and_newest != self.first_members
 
     def pass_begins(self, module: Passes) -> None:
         """Announce the pass before its first bucket is reduced."""
         if self.are_announced and not self._step.is_closed:
             self._step.own_passes += 1
             # The count of passes is read only from the last announcement, which `close` makes.
-            numbers = self._numbers(own_passes=0)
+            numbers = self._announcement(own_passes=0)
             numbers[_MODULE] = self._modules().index(module) + 1
-            self._announce(numbers, False)
+            self._announce(numbers, waits=False)
 
     def close(self, *, holds_state: bool) -> None:
         """Take part in the passes that other members still make. Call this before the vote."""
@@ -130,22 +137,22 @@ class UnevenPasses:
         for module in modules:
             module.end_open_pass()
         step.is_closed = True
-        # A member without the job's state has useless gradients. With -1 it never has most passes.
+        # A member without the job's state has useless gradients, so it must never have most passes.
         own_passes = step.own_passes if holds_state else -1
         while True:
-            numbers = self._numbers(own_passes)
-            self._announce(numbers, True)
+            numbers = self._announcement(own_passes)
+            self._announce(numbers, waits=True)
             if not numbers[_MODULE]:
                 break
             self._fill_in(int(numbers[_MODULE]) - 1)
         has_most_passes = own_passes == int(numbers[_OWN_PASSES])
-        for index, is_uneven in enumerate(numbers[_FILLED:].tolist()):
+        for index, is_uneven in enumerate(numbers[_FILLED_IN_FLAGS:].tolist()):
             if is_uneven:
-                self._level(index, is_source=has_most_passes)
+                self._take_over_gradients(index, is_source=has_most_passes)
 
-    def _numbers(self, own_passes: int) -> torch.Tensor:
-        filled = [index in self._step.own_gradients for index in range(len(self._modules()))]
-        return torch.tensor([0, own_passes, *filled], dtype=torch.int64, device="cpu")
+    def _announcement(self, own_passes: int) -> torch.Tensor:
+        has_filled_in = [index in self._step.own_gradients for index in range(len(self._modules()))]
+        return torch.tensor([0, own_passes, *has_filled_in], dtype=torch.int64, device="cpu")
 
     def _fill_in(self, index: int) -> None:
         module = self._modules()[index]
@@ -155,7 +162,7 @@ class UnevenPasses:
             parameter.grad = None
         self._make_pass(module, weight=0)
 
-    def _level(self, index: int, *, is_source: bool) -> None:
+    def _take_over_gradients(self, index: int, *, is_source: bool) -> None:
         """Give all members this module's gradients from the members for which `is_source` holds."""
         module = self._modules()[index]
         if index in self._step.own_gradients:
@@ -169,7 +176,7 @@ class UnevenPasses:
         module.make_pass()
         self._step.weight = None
 
-    def weighed(self, contribution: Contribution) -> Contribution:
+    def with_current_weight(self, contribution: Contribution) -> Contribution:
         """Return `contribution` with the weight of the current pass.
 
         A Contribution tells the others which samples this member has put into the step (header.py).

@@ -37,16 +37,22 @@ class VoteNumbers(NamedTuple):
     negated_weights: int
 
 
-def numbers_of(vote: VoteCast, settings: int) -> VoteNumbers:
+def encode_vote(vote: VoteCast, settings: int) -> VoteNumbers:
     """Return what this member sends. `settings` is the digest of its optimizers' settings."""
     proposal = _as_number(vote.proposal)
     weights, negated_weights = extremes(vote.weights)
     return VoteNumbers(
-        int(vote.is_ok), -proposal, proposal, settings, -settings, weights, negated_weights
+        is_ok=int(vote.is_ok),
+        negated_proposal=-proposal,
+        proposal=proposal,
+        settings=settings,
+        negated_settings=-settings,
+        weights=weights,
+        negated_weights=negated_weights,
     )
 
 
-def result_of(
+def decode_vote(
     quorum_id: QuorumId, minimum: Sequence[int], standings: Sequence[int] = ()
 ) -> VoteEnded:
     """Return how the vote has ended, from the minimum of all members' numbers.
@@ -68,7 +74,7 @@ def result_of(
 
 def _as_number(quorum_id: QuorumId) -> int:
     """Return the id as an integer. A newer quorum has a greater one."""
-    return quorum_id.epoch << _SEQ_BITS | quorum_id.seq
+    return (quorum_id.epoch << _SEQ_BITS) | quorum_id.seq
 
 
 def _as_quorum_id(number: int) -> QuorumId:

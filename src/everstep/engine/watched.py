@@ -24,7 +24,7 @@ from everstep.recovery.sharded import is_sharded, local_of
 from everstep.recovery.snapshot import memory_of
 
 # Scripts change these settings of an optimizer while they train.
-_CHANGEABLE = ("lr", "weight_decay", "momentum", "betas")
+_CHANGEABLE_SETTINGS = ("lr", "weight_decay", "momentum", "betas")
 # A model gets at most one part for each this many bytes, which take 5 us to read.
 PART_BYTES_MIN = 64 << 10
 
@@ -72,10 +72,10 @@ class Piece:
     """A range of a parameter's bytes, in the order of its memory."""
 
     def __init__(
-        self, parameter: Tensor, values: Tensor, size: int, where: slice, *, is_on_host: bool
+        self, parameter: Tensor, values: Tensor, size: int, byte_range: slice, *, is_on_host: bool
     ) -> None:
         self._parameter = parameter
-        self._where = where
+        self._byte_range = byte_range
         self._address = values.data_ptr()
         self._size = size
         self._is_plain = not is_sharded(parameter)
@@ -97,7 +97,7 @@ class Piece:
         """Return the bytes as a flat uint8 tensor on the parameter's device."""
         values = local_values(self._parameter)
         assert values is not None
-        return values_in_memory(values)[self._where]
+        return values_in_memory(values)[self._byte_range]
 
     def memory(self) -> memoryview:
         """Return the bytes of a piece that is on the host."""
@@ -138,12 +138,12 @@ class Layout:
         self._values = [local_values(each.parameter) for each in watched]
         sizes = [values.nbytes if values is not None else 0 for values in self._values]
         # Each parameter's bytes begin at its offset in this list. The last entry is the total.
-        self._begins = list(accumulate(sizes, initial=0))
-        # This is the number of parts if each had only PART_BYTES_MIN bytes, rounded up.
-        smallest_parts = (self._begins[-1] + PART_BYTES_MIN - 1) // PART_BYTES_MIN
-        self.parts = max(1, min(parts_max, smallest_parts))
+        self._offsets = list(accumulate(sizes, initial=0))
+        self._total_bytes = sum(sizes)
+        parts_of_min_size = (self._total_bytes + PART_BYTES_MIN - 1) // PART_BYTES_MIN  # rounded up
+        self.parts = max(1, min(parts_max, parts_of_min_size))
         # These parameters have no values on this rank now, but may get some later.
-        self._hollow = [
+        self._empty_parameters = [
             each.parameter for each, size in zip(watched, sizes, strict=True) if not size
         ]
         self._pieces: dict[int, list[Piece]] = {}
@@ -174,13 +174,13 @@ class Layout:
 
     def is_current(self, part: int) -> bool:
         """Return whether the part's memory has not moved, and no empty parameter has got values."""
-        has_grown = self._hollow and any(
-            local_values(parameter) is not None for parameter in self._hollow
+        has_grown = self._empty_parameters and any(
+            local_values(parameter) is not None for parameter in self._empty_parameters
         )
         return not has_grown and all(piece.is_current() for piece in self.pieces(part))
 
     def _piece(self, index: int, values: Tensor, begin: int, end: int) -> Piece:
-        size = self._begins[index + 1] - self._begins[index]
+        size = self._offsets[index + 1] - self._offsets[index]
         is_on_host = values.device.type == self._host
         return Piece(
             self.watched[index].parameter, values, size, slice(begin, end), is_on_host=is_on_host
@@ -191,12 +191,11 @@ class Layout:
 
         `begin` and `end` are byte offsets within the parameter.
         """
-        total = self._begins[-1]
-        begin = part * total // self.parts
-        end = (part + 1) * total // self.parts
-        for index, offset in enumerate(self._begins[:-1]):
+        begin = part * self._total_bytes // self.parts
+        end = (part + 1) * self._total_bytes // self.parts
+        for index, offset in enumerate(self._offsets[:-1]):
             low = max(begin, offset)
-            high = min(end, self._begins[index + 1])
+            high = min(end, self._offsets[index + 1])
             if low < high:
                 yield index, low - offset, high - offset
 
@@ -219,7 +218,7 @@ class WatchedParameters:
         # The modules' own live dicts of parameters and of children, collected with the last layout.
         self._tables: list[Mapping[str, object]] = []
         # The objects in `_tables` and in the optimizers' groups when the layout was made.
-        self._seen: list[object] = []
+        self._objects_at_layout: list[object] = []
         self._layout: Layout | None = None
 
     def watch(self, name: str, thing: object) -> None:
@@ -252,35 +251,35 @@ class WatchedParameters:
 
     def settings(self) -> list[float]:
         """Return the optimizers' learning rates, and the other settings that scripts change."""
-        return [number for _, group, key in self._settings() for number in _numbers(group[key])]
+        return [number for _, group, key in self._settings() for number in _numbers_in(group[key])]
 
     def take_over(self, settings: Sequence[float]) -> str:
         """Adopt the `settings()` of another member.
 
         Return a message that describes the first setting that changed, or "" if none did.
         """
-        theirs = iter(settings)
-        found = ""
+        received = iter(settings)
+        first_change = ""
         for name, group, key in self._settings():
-            before = _numbers(group[key])
-            after = [next(theirs) for _ in before]
+            before = _numbers_in(group[key])
+            after = [next(received) for _ in before]
             if before == after:
                 continue
             at = next(index for index, own in enumerate(before) if own != after[index])
-            found = found or f"{key}={before[at]} of {name!r} ({after[at]} there)"
+            first_change = first_change or f"{key}={before[at]} of {name!r} ({after[at]} there)"
             if isinstance(group[key], Tensor):
                 group[key].fill_(after[0])
             elif isinstance(group[key], tuple):
                 group[key] = tuple(after)
             else:
                 group[key] = after[0]
-        return found
+        return first_change
 
     def _settings(self) -> Iterator[tuple[str, dict[str, Any], str]]:
         """Yield the optimizer's name, the parameter group and the key of each setting."""
         for name, optimizer in self._optimizers.items():
             for group in optimizer.param_groups:
-                for key in _CHANGEABLE:
+                for key in _CHANGEABLE_SETTINGS:
                     if key in group:
                         yield name, group, key
 
@@ -297,18 +296,20 @@ class WatchedParameters:
     def look_again(self) -> Layout:
         """Find all parameters anew, and return their new layout."""
         self._tables = [table for module in self._modules.values() for table in tables_of(module)]
-        self._seen = self._look()
+        self._objects_at_layout = self._current_objects()
         found: dict[int, Watched] = {}
-        for name, parameter in self._all():
+        for name, parameter in self._named_parameters():
             found.setdefault(id(parameter), Watched(name, parameter))
         self._layout = Layout([*found.values()], self._parts_max, self._host)
         return self._layout
 
     def _is_unchanged(self) -> bool:
-        now = self._look()
-        return len(now) == len(self._seen) and all(map(is_, now, self._seen))
+        now = self._current_objects()
+        return len(now) == len(self._objects_at_layout) and all(
+            map(is_, now, self._objects_at_layout)
+        )
 
-    def _look(self) -> list[object]:
+    def _current_objects(self) -> list[object]:
         """Return the objects that are in the modules' tables and the optimizers' groups now."""
         in_modules = (table.values() for table in self._tables)
         in_optimizers = (
@@ -318,7 +319,7 @@ class WatchedParameters:
         )
         return list(chain(chain.from_iterable(in_modules), chain.from_iterable(in_optimizers)))
 
-    def _all(self) -> Iterator[tuple[str, Tensor]]:
+    def _named_parameters(self) -> Iterator[tuple[str, Tensor]]:
         """Yield each parameter with its name for messages. A parameter may come several times."""
         for name, module in self._modules.items():
             for path, parameter in module.named_parameters():
@@ -342,22 +343,22 @@ class Digest:
 
     def __init__(self, pieces: Iterable[Piece], seed: int) -> None:
         """Hash the pieces on the host, and start the work on the devices without waiting for it."""
-        self._host = xxhash.xxh3_64(seed=seed & _SEED_MASK)
+        self._hash = xxhash.xxh3_64(seed=seed & _SEED_MASK)
         on_devices: dict[torch.device, list[Tensor]] = {}
         for piece in pieces:
             if piece.is_on_host:
-                self._host.update(piece.memory())
+                self._hash.update(piece.memory())
             else:
                 on_devices.setdefault(piece.device, []).append(piece.read())
-        self._under_way = [_Copy(sum_of(blocks)) for blocks in on_devices.values()]
+        self._device_sums = [_PendingInteger(sum_of(blocks)) for blocks in on_devices.values()]
 
     def value(self) -> int:
         """Wait for the devices, and return the digest: a number from 0 to 2**62 - 1."""
-        while self._under_way:
-            number = self._under_way.pop(0).read()
-            self._host.update(number.to_bytes(8, "little", signed=True))
+        while self._device_sums:
+            number = self._device_sums.pop(0).read()
+            self._hash.update(number.to_bytes(8, "little", signed=True))
         # The digest must stay below 2**62, which comparison.py uses to say "no digest".
-        return self._host.intdigest() >> 2
+        return self._hash.intdigest() >> 2
 
 
 def digest_of_all(parameters: Iterable[Tensor]) -> int:
@@ -366,19 +367,19 @@ def digest_of_all(parameters: Iterable[Tensor]) -> int:
     return Digest(layout.pieces(0), seed=0).value()
 
 
-class _Copy:
+class _PendingInteger:
     """One integer on its way to the host. The copy is queued behind its device's earlier work."""
 
     def __init__(self, number: Tensor) -> None:
         self._number = torch.empty((), dtype=torch.int64, pin_memory=number.is_cuda, device="cpu")
         self._number.copy_(number, non_blocking=number.is_cuda)
-        self._arrival = (
+        self._copied_event = (
             torch.cuda.current_stream(number.device).record_event() if number.is_cuda else None
         )
 
     def read(self) -> int:
-        if self._arrival is not None:
-            self._arrival.synchronize()
+        if self._copied_event is not None:
+            self._copied_event.synchronize()
         return int(self._number)
 
 
@@ -390,11 +391,11 @@ def sum_of(blocks: Sequence[Tensor]) -> Tensor:
     matters too. Integer sums are the same on every device, in any order of addition.
     """
     total = torch.zeros((), dtype=torch.int64, device=blocks[0].device)
-    for batch in batches(blocks, BATCH_BYTES):
+    for batch in in_batches(blocks, BATCH_BYTES):
         size = sum(block.numel() for block in batch)
         padding = batch[0].new_zeros(-size % (_COLUMNS * _WORD_BYTES))
         words = torch.cat([*batch, padding]).view(torch.int32).view(-1, _COLUMNS)
-        weights = _weights(words.device)
+        weights = _checksum_weights(words.device)
         rows = (words.sum(1, dtype=torch.int64) * weights[: len(words)]).sum()
         columns = (words.sum(0, dtype=torch.int64) * weights[:_COLUMNS]).sum()
         # Each word is multiplied by (2 * row weight + column weight), an odd number. So changing
@@ -403,24 +404,24 @@ def sum_of(blocks: Sequence[Tensor]) -> Tensor:
     return total
 
 
-def batches(blocks: Iterable[Tensor], limit: int) -> Iterator[list[Tensor]]:
+def in_batches(blocks: Iterable[Tensor], limit: int) -> Iterator[list[Tensor]]:
     """Group the blocks, in order, into lists of at most `limit` bytes. Larger blocks are split."""
     batch: list[Tensor] = []
-    room = limit
+    bytes_left = limit
     for block in blocks:
         for piece in torch.split(block, limit):
-            if piece.numel() > room:
+            if piece.numel() > bytes_left:
                 yield batch
                 batch = []
-                room = limit
+                bytes_left = limit
             batch.append(piece)
-            room -= piece.numel()
+            bytes_left -= piece.numel()
     if batch:
         yield batch
 
 
 @functools.cache
-def _weights(device: torch.device) -> Tensor:
+def _checksum_weights(device: torch.device) -> Tensor:
     """Return pseudo-random odd numbers, one for each row of a batch, the same on every member."""
     count = BATCH_BYTES // (_COLUMNS * _WORD_BYTES)
     digests = (xxhash.xxh3_64_intdigest(number.to_bytes(4, "little")) for number in range(count))
@@ -430,12 +431,12 @@ def _weights(device: torch.device) -> Tensor:
     ).to(device)
 
 
-def _numbers(setting: Any) -> list[float]:
+def _numbers_in(setting: Any) -> list[float]:
     """Return the numbers of one setting of an optimizer.
 
     A tensor on a device yields none, since reading it would wait for the device.
     """
     if isinstance(setting, tuple):
-        return [number for part in setting for number in _numbers(part)]
+        return [number for part in setting for number in _numbers_in(part)]
     is_on_device = isinstance(setting, Tensor) and setting.device.type != "cpu"
     return [] if setting is None or is_on_device else [float(setting)]

@@ -15,11 +15,13 @@ PLACE_AFTER_S = 2.0
 
 def with_whereabouts(beat: Heartbeat, last_step: int) -> Heartbeat:
     """Return the heartbeat with `last_step` and the script's line. Any thread may call this."""
-    stands = beat.activity in SCRIPT_ACTIVITIES and beat.activity_s >= PLACE_AFTER_S
-    return msgspec.structs.replace(beat, last_step=last_step, place=_own_line() if stands else "")
+    is_lingering = beat.activity in SCRIPT_ACTIVITIES and beat.activity_s >= PLACE_AFTER_S
+    return msgspec.structs.replace(
+        beat, last_step=last_step, place=_script_line() if is_lingering else ""
+    )
 
 
-def _own_line() -> str:
+def _script_line() -> str:
     """Return the line of the script that the main thread is running, as "train.py:48", or ""."""
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     places = []

@@ -16,22 +16,22 @@ from everstep.collectives.process_group import Membership, ReduceOp, Work
 from everstep.collectives.votes import ProcessGroupWithVotes
 
 # The neutral element of a MIN over int64.
-_GREATEST = (1 << 63) - 1
+_INT64_MAX = (1 << 63) - 1
 
 
 class WholeMembers(ProcessGroupWithVotes):
     """A view of a configured process group. If one member uses this view, all members must."""
 
-    def __init__(self, everybody: ProcessGroupWithVotes, partial: Collection[int]) -> None:
-        """`partial` holds the ranks that the partial members have in `everybody`."""
-        super().__init__(everybody)
-        self._everybody = everybody
-        self._whole = [rank for rank in range(everybody.size) if rank not in partial]
-        self._is_partial = everybody.rank in partial
-        assert everybody.membership is not None
-        size = len(self._whole)
-        rank = size - 1 if self._is_partial else self._whole.index(everybody.rank)
-        self._membership = dataclasses.replace(everybody.membership, rank=rank, size=size)
+    def __init__(self, full_group: ProcessGroupWithVotes, partial: Collection[int]) -> None:
+        """`partial` holds the ranks that the partial members have in `full_group`."""
+        super().__init__(full_group)
+        self._full_group = full_group
+        self._whole_ranks = [rank for rank in range(full_group.size) if rank not in partial]
+        self._is_partial = full_group.rank in partial
+        assert full_group.membership is not None
+        size = len(self._whole_ranks)
+        rank = size - 1 if self._is_partial else self._whole_ranks.index(full_group.rank)
+        self._membership = dataclasses.replace(full_group.membership, rank=rank, size=size)
 
     @property
     def membership(self) -> Membership:
@@ -42,16 +42,16 @@ class WholeMembers(ProcessGroupWithVotes):
     ) -> Work:
         if self._is_partial:
             tensor.fill_(_neutral(op, tensor.dtype))
-        return self._everybody.allreduce(tensor, op, what)
+        return self._full_group.allreduce(tensor, op, what)
 
     def least(
         self, what: str, numbers: Sequence[int], *, is_patient: bool = False
     ) -> Sequence[int]:
-        brought = [_GREATEST] * len(numbers) if self._is_partial else numbers
-        return self._everybody.least(what, brought, is_patient=is_patient)
+        contribution = [_INT64_MAX] * len(numbers) if self._is_partial else numbers
+        return self._full_group.least(what, contribution, is_patient=is_patient)
 
     def allgather(self, tensor: Tensor) -> Tensor:
-        return self._everybody.allgather(tensor)[self._whole]
+        return self._full_group.allgather(tensor)[self._whole_ranks]
 
 
 def _neutral(op: ReduceOp, dtype: torch.dtype) -> float:

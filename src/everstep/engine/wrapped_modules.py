@@ -32,7 +32,7 @@ class Reducer(Passes, Protocol):
     def step_decided(self, is_committed: bool) -> None:
         """Keep the buffers if the step has committed, and else restore their earlier values."""
 
-    def let_go(self) -> None:
+    def remove_hooks(self) -> None:
         """Remove the hooks from the module."""
 
 
@@ -51,7 +51,7 @@ class WrappedModules:
     def add(self, name: str, reducer: Reducer) -> None:
         """Add a module's reducer. It replaces an earlier one of the same name."""
         if name in self._reducers:
-            self._reducers[name].let_go()
+            self._reducers[name].remove_hooks()
         self._reducers[name] = reducer
         self.wrapped_so_far += 1
 
@@ -104,10 +104,10 @@ class WrappedModules:
 
         The engine calls this for a step that comes before the vote. Only the optimizer's first
         parameter is checked. An optimizer that makes inner steps, as in the meta-learning method
-        Reptile, is allowed (`_is_inner`).
+        Reptile, is allowed (`_is_inner_optimizer`).
         """
         first = next(_parameters_of(optimizer), None)
-        if first is None or not self.averages(first) or self._is_inner(optimizer, first):
+        if first is None or not self.averages(first) or self._is_inner_optimizer(optimizer, first):
             return
         raise ConfigError(
             f"{type(optimizer).__name__} steps weights that Everstep trains, before the "
@@ -116,13 +116,16 @@ class WrappedModules:
             "steps, as in Reptile, wrap the optimizer of the outer steps instead"
         )
 
-    def _is_inner(self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:
+    def _is_inner_optimizer(
+        self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor
+    ) -> bool:
         """Return whether `optimizer` makes inner steps on weights that an es.Optimizer steps."""
         outer = self._optimizers.values()
-        # The id is -1 outside of a backward pass. A step within one is never an inner step.
-        if backward_pass_id() >= 0 or any(it is optimizer for it in outer):
+        # A step within a backward pass is never an inner step.
+        is_within_backward = backward_pass_id() >= 0
+        if is_within_backward or any(each is optimizer for each in outer):
             return False
-        return any(it is parameter for each in outer for it in _parameters_of(each))
+        return any(stepped is parameter for each in outer for stepped in _parameters_of(each))
 
     def averages(self, parameter: torch.Tensor) -> bool:
         return any(reducer.averages(parameter) for reducer in self._reducers.values())

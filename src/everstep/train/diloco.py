@@ -145,7 +145,7 @@ class DiLoCo:
         if self._group_gradients is not None:
             for bucket in self._local_buckets:
                 self._group_gradients.add(bucket)
-            self._group_gradients.send_last()
+            self._group_gradients.flush_last_bucket()
             self._group_gradients.gather()
 
     def _before_forward(self) -> None:

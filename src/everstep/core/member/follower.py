@@ -3,14 +3,9 @@
 Rank 0 is the group's *leader* (leader.py). A follower decides nothing. It reports its results to
 the leader, and the leader answers with a View, which is a copy of the leader's state.
 
-A *move* is what the training thread is to do next: build a process group, recover, reduce or vote.
-The moves are the same as in replica.py, except that a follower sends its *ballot* to the leader,
-which casts the group's vote. A *batch* is one attempt at a step, and a *beat* is a follower's
-heartbeat to the leader.
-
-The base class (replica_state.py) has the fields that a View fills. A group is *settled* once a new
-quorum's first collective has ended and the group holds the state. It is *frozen* from the Notice of
-a failure round until its Grant.
+The training thread makes the same moves as on the leader (`next_move`), except that it sends its
+ballot to the leader, which casts the group's vote. The base class (replica_state.py) describes the
+fields that a View fills.
 """
 
 import msgspec
@@ -52,7 +47,7 @@ from everstep.core.member.replica_events import (
     VoteCast,
     Wait,
 )
-from everstep.core.member.replica_state import ReplicaState
+from everstep.core.member.replica_state import DroppedAttempt, ReplicaState
 from everstep.core.messages import (
     Effect,
     Log,
@@ -64,8 +59,7 @@ from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 
 # A follower sends its leader a beat at least this often.
 BEAT_S = 0.125
-# A follower sets `_doubt_at` to this while a failed collective awaits the lighthouse's decision.
-# Any value but None would do: only the leader uses the time, to repeat its report of the failure.
+# A follower in doubt sets `_resend_failure_at` to this. Any time will do: only the leader resends.
 IN_DOUBT = 0.0
 
 
@@ -82,11 +76,11 @@ class Follower(ReplicaState):
         self.has_everyone_left = False
         # The group is asked to leave or has left, as the leader says.
         self.is_departing = False
-        # How the leader has begun and ended batches, by their number. The leader may be a batch
-        # ahead, after an eviction that this rank's script has yet to notice.
+        # How the leader has begun and ended attempts, by their serial numbers. The leader may be
+        # one ahead, after an eviction that this rank's script has yet to notice.
         self._began: dict[int, Beginning] = {}
         self._decided: dict[int, Outcome] = {}
-        self._batches_ended = 0
+        self._attempts_ended = 0
         # The interval of the group's heartbeats, as the lighthouse has set it.
         self.beat_interval_s = 0.0
         # The newest quorum whose collectives this rank has aborted.
@@ -96,14 +90,14 @@ class Follower(ReplicaState):
         self._is_comparing = False
         # Maps each type of event to the quorum or attempt in which this rank last reported it to
         # the leader. For UnitReduced the value is the attempt and the unit.
-        self._told: dict[type, object] = {}
+        self._reported: dict[type, object] = {}
 
     def receive(self, event: ToFollower | ReplicaEvent, now: float) -> list[Effect]:  # noqa: ARG002
         match event:
             case View():
-                return self._show(event)
-            case Began(number, batch):
-                self._began[number] = msgspec.structs.replace(self.beginning(), batch=batch)
+                return self._adopt_view(event)
+            case Began(number, attempt):
+                self._began[number] = msgspec.structs.replace(self.beginning(), attempt_id=attempt)
                 return []
             case Decided(number, outcome):
                 self._decided[number] = outcome
@@ -114,7 +108,7 @@ class Follower(ReplicaState):
             case GroupEnds():
                 # FollowerPresence acts on this message.
                 return []
-        return self._from_own(event)
+        return self._report_to_leader(event)
 
     def tick(self, now: float) -> list[Effect]:  # noqa: ARG002
         return []
@@ -124,14 +118,19 @@ class Follower(ReplicaState):
 
     def beat(self, now: float) -> RankBeat:
         """Return what this rank's training thread does, for the group's heartbeat."""
-        own = self.heartbeat(now)
-        self._beat_at = now + self.beat_interval_s
+        heartbeat = self.heartbeat(now)
+        self._next_beat_at = now + self.beat_interval_s
         return RankBeat(
-            own.activity, own.activity_s, own.section, own.longest_s, own.recovery, own.computed_ms
+            heartbeat.activity,
+            heartbeat.activity_s,
+            heartbeat.section,
+            heartbeat.longest_s,
+            heartbeat.recovery,
+            heartbeat.computed_ms,
         )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
-        return [Tell(self.beat(now))] if self._keep_recovery(report) else []
+        return [Tell(self.beat(now))] if self._store_recovery_report(report) else []
 
     @property
     def beat_after_s(self) -> float:
@@ -144,73 +143,72 @@ class Follower(ReplicaState):
     def next_move(self, *, at_vote: bool = False) -> Move:
         """Return the next move. Once this rank has reported its part, it waits for the leader."""
         move = super().next_move(at_vote=at_vote)
-        key = self._key
+        key = self._step_key
         if self._has_to_apply:
             return Apply()
         match move:
-            case Build(quorum) if self._told.get(BarrierEnded) == quorum.id:
+            case Build(quorum) if self._has_reported(BarrierEnded, quorum.id):
                 return Wait("the other ranks of this group to settle")
-            case Recover(quorum) if self._told.get(StateRecovered) == quorum.id:
+            case Recover(quorum) if self._has_reported(StateRecovered, quorum.id):
                 return Wait("the other ranks of this group to recover")
             case Reduce() if not self.has_begun:
                 return Wait("the leader of this group to begin the step")
-            case Reduce() if self._told.get(UnitReduced) == (key, self.units):
+            case Reduce() if self._has_reported(UnitReduced, (key, self.units)):
                 return Wait("the other ranks' reductions")
-            case Vote(quorum) if self._told.get(Ballot) == key:
-                compares = self._is_comparing and self._told.get(Compared) != key
-                return Compare(quorum) if compares else Wait("the vote")
+            case Vote(quorum) if self._has_reported(Ballot, key):
+                must_compare = self._is_comparing and not self._has_reported(Compared, key)
+                return Compare(quorum) if must_compare else Wait("the vote")
         return move
 
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
         """Send this rank's ballot to the leader, which alone casts the group's vote."""
-        key = self._key
-        if self.is_frozen or not self.is_settled or self._doubt_at is not None or key is None:
+        key = self._step_key
+        if self.is_frozen or not self.is_settled or self.is_in_doubt or key is None:
             return None, []
-        self._told[Ballot] = key
+        self._reported[Ballot] = key
         return None, [Tell(RankDid(ballot, key))]
 
     @property
     def has_begun(self) -> bool:
-        """Whether the leader's script has begun the batch that is next on this rank.
+        """Whether the leader's script has begun the attempt that is next on this rank.
 
         This rank must begin it even while `next_move` asks for something else. The leader's script
         may be waiting for this rank in a collective of the group, and the group cannot enter
         another quorum until that collective has ended.
         """
-        return self._batch_number in self._began
+        return self._serial_number in self._began
 
-    def begin_batch(self) -> Beginning:
-        """Return the next batch as the leader began it. Call this once `has_begun` is true."""
-        return self._began[self._batch_number]
+    def begin_attempt(self) -> Beginning:
+        """Return the next attempt as the leader began it. Call this once `has_begun` is true."""
+        return self._began[self._serial_number]
 
-    def end_batch(self) -> Outcome | None:
-        """Return how the batch has ended, or None if the leader has not sent that yet."""
-        outcome = self._decided.pop(self._batch_number, None)
+    def end_attempt(self) -> Outcome | None:
+        """Return how the attempt has ended, or None if the leader has not sent that yet."""
+        outcome = self._decided.pop(self._serial_number, None)
         if outcome is not None:
-            self._began.pop(self._batch_number, None)
-            self._batches_ended += 1
+            self._began.pop(self._serial_number, None)
+            self._attempts_ended += 1
         return outcome
 
     @property
-    def _batch_number(self) -> int:
-        return self._batches_ended + 1
+    def _serial_number(self) -> int:
+        return self._attempts_ended + 1
 
-    def _show(self, view: View) -> list[Effect]:
+    def _adopt_view(self, view: View) -> list[Effect]:
         """Take over the leader's state. Abort the collectives if the leader has aborted its own."""
         if view.lineage is not None and view.lineage.step == self.step + 1:
             self.stopwatch.steps += 1
         gets_state = self.lineage is None and view.lineage is not None
-        has_fetched = StateRecovered in self._told and self._told[StateRecovered] == view.quorum_id
+        has_fetched = self._has_reported(StateRecovered, view.quorum_id)
         # If the group gets a lineage without having fetched anything in this quorum, it starts the
         # job from its own initial state. Then there is nothing to apply.
         if gets_state and has_fetched:
             self._has_to_apply = True
         if view.evictions != self.evictions and self.lineage is not None:
-            # The group has lost its state. Remember the batch under way, and how many of its units
-            # the script has been given.
-            self._dropped = (self.batch, self.units)
+            # The group has lost its state.
+            self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
         is_new_round = view.round != self.round
-        self._copy(view)
+        self._copy_fields(view)
 
         out: list[Effect] = []
         if view.severed is not None and (self._severed is None or view.severed > self._severed):
@@ -221,7 +219,7 @@ class Follower(ReplicaState):
             out.append(Tell(RankFroze(view.round)))
         return out
 
-    def _copy(self, view: View) -> None:
+    def _copy_fields(self, view: View) -> None:
         self.has_view = True
         self.quorum = self._quorum_of(view)
         self.member = view.member
@@ -247,12 +245,16 @@ class Follower(ReplicaState):
         self.donor = view.donor
         self.donors_named = view.donors_named
         # The leader may have sent this view before it heard of this rank's own failure.
-        has_failed = (CollectiveFailed, view.quorum_id) in self._told.items()
-        self._doubt_at = IN_DOUBT if view.is_in_doubt or has_failed else None
+        has_failed = self._has_reported(CollectiveFailed, view.quorum_id)
+        self._resend_failure_at = IN_DOUBT if view.is_in_doubt or has_failed else None
 
-    def _from_own(self, event: ReplicaEvent) -> list[Effect]:
+    def _has_reported(self, event_type: type, occasion: object) -> bool:
+        """Return whether this rank has reported such an event in this quorum, attempt or unit."""
+        return event_type in self._reported and self._reported[event_type] == occasion
+
+    def _report_to_leader(self, event: ReplicaEvent) -> list[Effect]:
         """Report this rank's event to the leader, unless its quorum or attempt is over."""
-        key = self._key
+        key = self._step_key
         quorum_id = self._quorum_id
         out: list[Effect] = []
         match event:
@@ -262,29 +264,29 @@ class Follower(ReplicaState):
             case BarrierEnded():
                 if self.is_frozen or event.quorum_id != quorum_id:
                     return []
-                self._told[BarrierEnded] = quorum_id
+                self._reported[BarrierEnded] = quorum_id
                 # Do not send the members' claims about their state: the leader has the same ones.
                 event = BarrierEnded(event.quorum_id, ())
             case StateRecovered():
                 if event.quorum_id != quorum_id:
                     return []
-                self._told[StateRecovered] = quorum_id
+                self._reported[StateRecovered] = quorum_id
                 out.append(Log("rank recovered", {"quorum": str(quorum_id)}))
             case UnitReduced():
                 if key is None or not self._is_live(event.quorum_id):
                     return []
-                self._told[UnitReduced] = key, event.unit
+                self._reported[UnitReduced] = key, event.unit
                 return [Tell(RankDid(event, key))]
             case Compared():
                 if key is None or event.quorum_id != quorum_id:
                     return []
-                self._told[Compared] = key
+                self._reported[Compared] = key
                 return [Tell(RankDid(event, key))]
             case CollectiveFailed(_, peer, detail):
                 if self.is_frozen or event.quorum_id != quorum_id:
                     return []
-                self._told[CollectiveFailed] = quorum_id
-                self._doubt_at = IN_DOUBT
+                self._reported[CollectiveFailed] = quorum_id
+                self._resend_failure_at = IN_DOUBT
                 fields: dict[str, object] = {
                     "quorum": str(quorum_id),
                     "peer": peer,
@@ -295,8 +297,8 @@ class Follower(ReplicaState):
                 # This joiner cannot go on in the quorum. It waits as after a failed collective.
                 if event.quorum_id != quorum_id:
                     return []
-                self._told[CollectiveFailed] = quorum_id
-                self._doubt_at = IN_DOUBT
+                self._reported[CollectiveFailed] = quorum_id
+                self._resend_failure_at = IN_DOUBT
             case AskToLeave():
                 self.wants_to_leave = True
             case ReadyToJoin() | Leave() | LookForDonor():
@@ -310,7 +312,7 @@ class Follower(ReplicaState):
         return self.quorum.id if self.quorum is not None else None
 
     @property
-    def _key(self) -> StepKey | None:
+    def _step_key(self) -> StepKey | None:
         """The current attempt, or None while the group has no quorum or no state."""
         if self.quorum is None or self.lineage is None:
             return None

@@ -1,24 +1,20 @@
 """The state machine of the leader, which is rank 0 of a replica group of several ranks.
 
 The other ranks are its followers (follower.py). The leader collects their reports, and applies the
-rules of replica.py for the whole group. The *barrier* is the first collective of a new quorum, and
-a Notice is the lighthouse's message that a member has failed.
+rules of replica.py for the whole group:
 
     barrier ended, gradients reduced    counts when all ranks have reported it
     state recovered                     counts when all ranks have fetched it; then they apply it
     vote                                is cast when all ballots are in, and is ok if they all are
     collective failed, drain, setback   counts at once, whichever rank reports it
-    Ready (answer to a Notice)          is sent when all ranks have aborted their collectives
+    Ready (in a failure round)          is sent when all ranks have aborted their collectives
     heartbeat, Hello                    is sent only while no rank is silent (vouching.py)
     Goodbye                             is sent when all ranks have left
 
-A *ballot* is one rank's part of the group's vote, and a *batch* is one attempt at a step. A rank's
-report names its quorum, step and attempt, so that a late report changes nothing. A *drain* is a
-request to leave the job, and a *setback* is anything that keeps a joiner from catching up.
+A rank's report names its quorum, step and attempt, so that a late report changes nothing.
 
-The machine does no I/O, but returns *effects* for its caller to carry out: Send goes to the
-lighthouse, Tell goes to the followers, and Sever aborts collectives. A *view* is the part of the
-leader's state that the followers need. They are sent it whenever it changes.
+The machine does no I/O, but returns effects for its caller to carry out: Send goes to the
+lighthouse, Tell goes to the followers, and Sever aborts collectives.
 """
 
 import collections
@@ -81,7 +77,7 @@ from everstep.core.messages import (
 from everstep.core.recovery import RecoveryReport
 from everstep.core.types import LocalProtocolError, QuorumId
 
-OWN = 0  # the leader's rank in its group
+LEADER_RANK = 0
 
 
 class Leader(Replica):
@@ -100,7 +96,7 @@ class Leader(Replica):
         self._reports: collections.defaultdict[type, dict[int, Any]] = collections.defaultdict(dict)
         # The quorum and the attempt that `_reports` belong to.
         self._quorum_id: QuorumId | None = None
-        self._key: StepKey | None = None
+        self._step_key: StepKey | None = None
         # This tracks the followers' heartbeats, and holds back messages to the lighthouse while the
         # leader cannot speak for every rank.
         self._vouching = Vouching(range(1, group_size), now)
@@ -108,32 +104,30 @@ class Leader(Replica):
         self._is_alone = False
         # The newest quorum whose collectives all ranks must abort.
         self._severed: QuorumId | None = None
-        # The view that the followers were sent last.
-        self._shown: View | None = None
-        # How many batches the script has begun.
-        self._batches = 0
+        self._last_sent_view: View | None = None
+        self._attempts_begun = 0
         # Every rank has fetched its part of the state, and this rank has yet to apply its part.
         self._has_to_apply = False
 
     def receive(self, event: ToMember | ReplicaEvent | FromRank, now: float) -> list[Effect]:
         if isinstance(event, FromRank):
-            return self._finish(self._from_rank(event.rank, event.message, now), now)
-        return self._finish(self._from_own(event, now), now)
+            return self._adapt_to_group(self._handle_follower(event.rank, event.message, now), now)
+        return self._adapt_to_group(self._handle_own_event(event, now), now)
 
     def tick(self, now: float) -> list[Effect]:
-        return self._finish(super().tick(now), now)
+        return self._adapt_to_group(super().tick(now), now)
 
     def heartbeat(self, now: float) -> Heartbeat:
         """Return the heartbeat of the whole group."""
         return self._vouching.heartbeat(super().heartbeat(now))
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
-        return self._finish(super().show_recovery(report, now), now)
+        return self._adapt_to_group(super().show_recovery(report, now), now)
 
-    def _computes_for(self, now: float) -> float:
+    def _computing_s(self, now: float) -> float:
         beats = self._vouching.beats.values()
         of_followers = [beat.activity_s for beat in beats if beat.activity is Activity.COMPUTING]
-        return max([super()._computes_for(now), *of_followers])
+        return max([super()._computing_s(now), *of_followers])
 
     @property
     def has_everyone_left(self) -> bool:
@@ -146,13 +140,15 @@ class Leader(Replica):
         if self._has_to_apply:
             return Apply()
         match move:
-            case Recover() if OWN in reports[StateRecovered]:
+            case Recover() if LEADER_RANK in reports[StateRecovered]:
                 return Wait("the other ranks of this group to recover")
-            case Reduce() if OWN in reports[UnitReduced]:
+            case Reduce() if LEADER_RANK in reports[UnitReduced]:
                 return Wait("the other ranks' reductions")
-            case Vote() if OWN in reports[Ballot] and len(reports[Ballot]) < self.group_size:
+            case Vote() if (
+                LEADER_RANK in reports[Ballot] and len(reports[Ballot]) < self.group_size
+            ):
                 return Wait("the other ranks' votes")
-            case Compare() if OWN in reports[Compared]:
+            case Compare() if LEADER_RANK in reports[Compared]:
                 return Wait("the other ranks to compare their weights")
         return move
 
@@ -163,36 +159,36 @@ class Leader(Replica):
         if not self._may_vote():
             return None, []
         ballots = self._reports[Ballot]
-        ballots[OWN] = ballot
+        ballots[LEADER_RANK] = ballot
         if len(ballots) != self.group_size:
             return None, []
         return self.cast_vote(_group_ballot(ballots)), []
 
-    def begin_batch(self) -> list[Effect]:
-        """Tell the followers that the script begins a batch."""
-        self._batches += 1
+    def begin_attempt(self) -> list[Effect]:
+        """Tell the followers that the script begins an attempt."""
+        self._attempts_begun += 1
         self.objection = ""
-        return [Tell(Began(self._batches, self.batch))]
+        return [Tell(Began(self._attempts_begun, self.attempt_id))]
 
-    def end_batch(self, outcome: Outcome) -> list[Effect]:
-        """Tell the followers how the batch has ended."""
-        return [Tell(Decided(self._batches, outcome))]
+    def end_attempt(self, outcome: Outcome) -> list[Effect]:
+        """Tell the followers how the attempt has ended."""
+        return [Tell(Decided(self._attempts_begun, outcome))]
 
-    def _from_own(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
+    def _handle_own_event(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
         """Handle an event of the leader's own process, or a message of the lighthouse."""
         match event:
             case ReadyToJoin(start_step):
-                self._start_from(start_step)
+                self._set_start_step(start_step)
             case Applied():
                 self._has_to_apply = False
                 return []
             case TrainAlone():
                 self._is_alone = True
         if isinstance(event, RankEvent):
-            return self._rank_did(OWN, event, self._key, now)
+            return self._record_report(LEADER_RANK, event, self._step_key, now)
         return super().receive(event, now)
 
-    def _from_rank(self, rank: int, message: ToLeader, now: float) -> list[Effect]:
+    def _handle_follower(self, rank: int, message: ToLeader, now: float) -> list[Effect]:
         """Handle a follower's message."""
         if not 0 < rank < self.group_size:
             raise LocalProtocolError(f"a message of rank {rank} in a group of {self.group_size}")
@@ -203,13 +199,13 @@ class Leader(Replica):
             case RankFroze(round_):
                 self._vouching.froze(rank, round_)
             case RankDid(Compared() | CollectiveFailed() as event, key) if event.detail:
-                told = msgspec.structs.replace(event, detail=f"rank {rank}: {event.detail}")
-                return self._rank_did(rank, told, key, now)
+                with_rank = msgspec.structs.replace(event, detail=f"rank {rank}: {event.detail}")
+                return self._record_report(rank, with_rank, key, now)
             case RankDid(event, key):
-                return self._rank_did(rank, event, key, now)
+                return self._record_report(rank, event, key, now)
         return []
 
-    def _rank_did(
+    def _record_report(
         self, rank: int, event: RankEvent, key: StepKey | None, now: float
     ) -> list[Effect]:
         """Record one rank's event of the attempt `key`. Act once all ranks have reported it."""
@@ -219,28 +215,30 @@ class Leader(Replica):
             return []
         if isinstance(event, CollectiveFailed | AskToLeave | StepAside | LookForDonor):
             return super().receive(event, now)
-        if not self._is_timely(event, key):
+        if not self._is_current(event, key):
             return []
         reports = self._reports[type(event)]
         reports[rank] = event
-        return self._all_did(event, reports, now) if len(reports) == self.group_size else []
+        return self._on_all_reported(event, reports, now) if len(reports) == self.group_size else []
 
-    def _is_timely(self, event: RankEvent, key: StepKey | None) -> bool:
+    def _is_current(self, event: RankEvent, key: StepKey | None) -> bool:
         """Return whether the event is about what the group does now, and not about the past."""
         match event:
             case BarrierEnded(quorum_id) | StateRecovered(quorum_id):
                 return quorum_id == self._quorum_id
             case UnitReduced(quorum_id, unit):
-                is_current = key == self._key and quorum_id == self._quorum_id
+                is_current = key == self._step_key and quorum_id == self._quorum_id
                 return is_current and unit == self.units and not self.is_frozen
             case Compared(quorum_id):
-                is_current = key == self._key and quorum_id == self._quorum_id
-                return is_current and self.vote_to_count is not None
+                is_current = key == self._step_key and quorum_id == self._quorum_id
+                return is_current and self.deferred_vote is not None
             case Ballot():
-                return key == self._key
+                return key == self._step_key
         return True
 
-    def _all_did(self, event: RankEvent, reports: dict[int, Any], now: float) -> list[Effect]:
+    def _on_all_reported(
+        self, event: RankEvent, reports: dict[int, Any], now: float
+    ) -> list[Effect]:
         """Act for the whole group, now that all ranks have reported. `event` is the last report."""
         match event:
             case ReadyToJoin():
@@ -250,7 +248,7 @@ class Leader(Replica):
                 return super().receive(ReadyToJoin(runs_along=runs_along), now)
             case BarrierEnded():
                 # Only the leader's own report has the members' claims about their state.
-                return super().receive(reports[OWN], now)
+                return super().receive(reports[LEADER_RANK], now)
             case StateRecovered() if self.lineage is None:
                 out = super().receive(event, now)
                 # The lineage is set now, unless replica.py has ignored the event.
@@ -262,14 +260,14 @@ class Leader(Replica):
                 reports.clear()
                 return super().receive(event, now)
             case Compared():
-                return super().receive(_worst(reports), now)
+                return super().receive(_worst_difference(reports), now)
             case Leave():
                 has_finished = all(report.has_finished for report in reports.values())
-                leave = Leave(reports[OWN].reason, has_finished)
+                leave = Leave(reports[LEADER_RANK].reason, has_finished)
                 return [*super().receive(leave, now), Tell(AllLeft())]
         return []
 
-    def _finish(self, effects: list[Effect], now: float) -> list[Effect]:
+    def _adapt_to_group(self, effects: list[Effect], now: float) -> list[Effect]:
         """Adapt the effects that replica.py's rules have returned to a group of several ranks.
 
         Messages are held back until the leader can speak for every rank, and the followers are sent
@@ -287,15 +285,15 @@ class Leader(Replica):
                 out.append(effect)
         # While the connection to the lighthouse is up, send a held-back Ready or Hello that is due.
         # replica.py answers LinkUp with a new Hello.
-        if self._is_up:
-            if self._vouching.takes_ready(self.round):
+        if self._is_link_up:
+            if self._vouching.pop_due_ready(self.round):
                 out += self._send(Ready(self.round, self.report()))
-            if self._vouching.takes_hello(now):
+            if self._vouching.pop_due_hello(now):
                 out += super().receive(LinkUp(), now)
         view = self._view()
-        if view != self._shown:
-            known_quorum = self._shown.quorum if self._shown is not None else None
-            self._shown = view
+        if view != self._last_sent_view:
+            known_quorum = self._last_sent_view.quorum if self._last_sent_view is not None else None
+            self._last_sent_view = view
             if view.quorum == known_quorum:
                 # The followers have the quorum of the last view already.
                 view = msgspec.structs.replace(view, quorum=None)
@@ -311,18 +309,18 @@ class Leader(Replica):
         if quorum_id != self._quorum_id:
             self._reports[BarrierEnded].clear()
             self._reports[StateRecovered].clear()
-        if key != self._key:
+        if key != self._step_key:
             self._reports[UnitReduced].clear()
             self._reports[Ballot].clear()
             self._reports[Compared].clear()
         self._quorum_id = quorum_id
-        self._key = key
+        self._step_key = key
 
     def _view(self) -> View:
         # Without a lighthouse, the quorum exists before the step of the newest checkpoint is known.
         # The followers must not see it until then.
-        is_early = self._is_alone and OWN not in self._reports[ReadyToJoin]
-        quorum = None if is_early else self.quorum
+        is_hidden = self._is_alone and LEADER_RANK not in self._reports[ReadyToJoin]
+        quorum = None if is_hidden else self.quorum
         return View(
             member=self.member,
             lighthouse=self.lighthouse,
@@ -330,16 +328,16 @@ class Leader(Replica):
             severed=self._severed,
             quorum_id=quorum.id if quorum is not None else None,
             quorum=quorum,
-            lineage=None if is_early else self.lineage,
+            lineage=None if is_hidden else self.lineage,
             attempt=self.attempt,
             units=self.units,
             evictions=self.evictions,
             is_settled=self.is_settled,
             is_frozen=self.is_frozen,
-            is_in_doubt=self._doubt_at is not None,
-            has_left=self.has_left or OWN in self._reports[Leave],
+            is_in_doubt=self.is_in_doubt,
+            has_left=self.has_left or LEADER_RANK in self._reports[Leave],
             others_stay=self.others_stay,
-            is_comparing=self.vote_to_count is not None,
+            is_comparing=self.deferred_vote is not None,
             plan=self.plan,
             refusal=self.refusal,
             waiting_for=self.waiting_for,
@@ -352,7 +350,7 @@ class Leader(Replica):
         )
 
 
-def _worst(by_rank: Mapping[int, Compared]) -> Compared:
+def _worst_difference(by_rank: Mapping[int, Compared]) -> Compared:
     """Return the highest difference. Among equal ones, prefer a detail, and then a low rank."""
     in_order = [compared for _, compared in sorted(by_rank.items())]
     return max(in_order, key=lambda compared: (compared.difference, bool(compared.detail)))
@@ -364,8 +362,8 @@ def _group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
     weights = [ballot.weights for ballot in ballots]
     is_compared = any(digest is not None for digest in weights)
     return msgspec.structs.replace(
-        ballots[OWN],
-        objection=_objection(ballots),
+        ballots[LEADER_RANK],
+        objection=_group_objection(ballots),
         samples=_digest([ballot.samples for ballot in ballots]),
         weights=_group_weights(weights) if is_compared else None,
         standing=min(ballot.standing for ballot in ballots),
@@ -373,11 +371,11 @@ def _group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
     )
 
 
-def _objection(ballots: list[Ballot]) -> str:
+def _group_objection(ballots: list[Ballot]) -> str:
     """Return why the group votes no, or "". The ballots are in rank order."""
     for rank, ballot in enumerate(ballots):
         if ballot.objection:
-            return ballot.objection if rank == OWN else f"rank {rank}: {ballot.objection}"
+            return ballot.objection if rank == LEADER_RANK else f"rank {rank}: {ballot.objection}"
     # `shares` is a digest of how many samples each member has drawn. `reduced_in` is the quorum in
     # which the step's first reductions were made.
     if len({(ballot.shares, ballot.reduced_in) for ballot in ballots}) > 1:
@@ -391,4 +389,5 @@ def _digest(parts: list[bytes]) -> bytes:
 
 def _group_weights(weights: list[int | None]) -> int:
     """Combine the ranks' 62-bit digests of their weights into one digest of 62 bits."""
-    return int.from_bytes(_digest([repr(weights).encode()])[:8], "little") >> 2
+    digest_64_bits = int.from_bytes(_digest([repr(weights).encode()])[:8], "little")
+    return digest_64_bits >> 2

@@ -22,11 +22,11 @@ SETBACKS_MAX = 3
 COLD_STEPS = 2
 # In a cold step, a partial member is *late* if it computes longer than the whole members by more
 # than this fraction.
-LATE_SHARE = 0.1
+LATE_MARGIN = 0.1
 # Computing for less than this is never late. A rejoin would cost the others about as much time.
 LATE_FLOOR_S = 0.25
 # The interval at which a partial member checks whether it is late.
-LOOK_S = 0.01
+LATENESS_CHECK_S = 0.01
 
 
 class Standing(enum.IntEnum):
@@ -89,4 +89,4 @@ class Setbacks:
         The margin doubles with each LATE setback, since some groups never get faster.
         """
         factor = 2.0 ** self._counts[Setback.LATE]
-        return max(pace_s * (1 + LATE_SHARE * factor), LATE_FLOOR_S * factor)
+        return max(pace_s * (1 + LATE_MARGIN * factor), LATE_FLOOR_S * factor)

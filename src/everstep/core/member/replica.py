@@ -8,20 +8,18 @@ rules on the link thread, and P rules concern partial members (partial.py). Thre
 - *Barrier*: the first collective of a new quorum, in which the members compare their states.
 - *Settled*: the member has passed that barrier and has the state, so it can reduce and vote.
 
-A `lineage` is a hash chain over the committed steps. A member whose `lineage` is None has no state:
-it has yet to join, or it was evicted. A *partial* member *runs along*: it takes part in steps while
-it still copies the state. The other members are *whole*.
+A member whose `lineage` is None has no state: it has yet to join, or it was evicted.
 
 Each replica group has one such machine, in its leader (rank 0). Two threads share it under one
 lock, and every call is one critical section:
 
-- The link thread feeds it the lighthouse's messages, and reports when the *link* (the connection to
-  the lighthouse) goes up or down.
+- The link thread feeds it the lighthouse's messages, and reports when the connection to the
+  lighthouse goes up or down.
 - The training thread asks `next_move()` what to do: build a process group, recover, reduce or vote.
   It does that, and reports the result as an event. A result that arrives after a freeze, or from an
   older quorum, changes nothing (L7).
 
-The machine does no I/O, but returns *effects* for its caller to carry out. For example, Send is a
+The machine does no I/O, but returns effects for its caller to carry out. For example, Send is a
 message to the lighthouse, and Sever aborts a quorum's collectives. The machine's fields are
 described in its base class, in replica_state.py.
 
@@ -32,11 +30,10 @@ A step goes through these phases. After the vote, the next step or the next atte
 A Notice freezes the machine wherever it is. The round's Grant then says how the step goes on, in a
 new quorum. The table of all transitions is in replica_state.py.
 
-A *unit* is a set of reductions whose results the script gets at once, as in one `backward()`.
-Results are final once any script has seen them. `units` counts the units that this member's script
-was given in this attempt. Counting a unit, freezing and answering a Notice all happen under the
-lock. In the barrier of the next quorum, a member with fewer units receives the missing results from
-the others (`Claim.units`). So nothing that a script has seen is ever reduced again.
+The results of a unit, such as the reductions of one `backward()`, are final once any script has
+seen them. Counting a unit, freezing and answering a Notice all happen under the lock. In the
+barrier of the next quorum, a member with fewer units receives the missing results from the others
+(`Claim.units`). So nothing that a script has seen is ever reduced again.
 """
 
 import dataclasses
@@ -53,7 +50,7 @@ from everstep.core.member.news import (
     RoundOpened,
     SteppedAside,
 )
-from everstep.core.member.partial import COLD_STEPS, LOOK_S, Setback, Standing
+from everstep.core.member.partial import COLD_STEPS, LATENESS_CHECK_S, Setback, Standing
 from everstep.core.member.replica_events import (
     AskToLeave,
     Ballot,
@@ -75,7 +72,12 @@ from everstep.core.member.replica_events import (
     VoteCast,
     VoteEnded,
 )
-from everstep.core.member.replica_state import THE_LIGHTHOUSE, ReplicaState, Transition
+from everstep.core.member.replica_state import (
+    THE_LIGHTHOUSE,
+    DroppedAttempt,
+    ReplicaState,
+    Transition,
+)
 from everstep.core.messages import (
     Activity,
     Adopted,
@@ -118,14 +120,14 @@ from everstep.core.types import (
 # A failure that the lighthouse has not reacted to is reported again after this time.
 FAILED_AGAIN_S = 2.0
 # A joiner waits this many steps at most for an iteration of the script to begin.
-HELD_BACK_MAX = 200
+JOINER_WAIT_STEPS_MAX = 200
 
 
 class Replica(ReplicaState):
     """The state machine of one member. Only events change it. Read it under the lock."""
 
     # When a partial member next checks whether its slow first steps keep the others waiting.
-    _look_at = 0.0
+    _check_lateness_at = 0.0
 
     @property
     def is_departing(self) -> bool:
@@ -140,13 +142,13 @@ class Replica(ReplicaState):
             case LinkUp():
                 return self._link_up()
             case LinkDown():
-                self._is_up = False
-                self._beat_at = None
+                self._is_link_up = False
+                self._next_beat_at = None
                 return []
             case ReadyToJoin():
                 return self._ready_to_join(event)
             case LookForDonor() | StepAside() | Returned():
-                return self._on_the_way_in(event, now)
+                return self._handle_joiner_event(event, now)
             case BarrierEnded():
                 return self._barrier_ended(event, now)
             case StateRecovered(quorum_id):
@@ -166,7 +168,7 @@ class Replica(ReplicaState):
                 self.wants_to_leave = True
                 # A grace period of 0 means no deadline. Of several deadlines, the earliest counts.
                 if grace_s > 0:
-                    self._leave_at = min(now + grace_s, self._leave_at or math.inf)
+                    self._leave_deadline = min(now + grace_s, self._leave_deadline or math.inf)
                 if self.quorum is None:
                     return self._leave("drained before it had joined")
                 return self._send(Drain())
@@ -180,7 +182,7 @@ class Replica(ReplicaState):
                 self.member = MemberId(self.config.replica_id, 1)
                 self.lineage = genesis(history, self.config.start_step)
                 me = Member(self.member, self.config.store, self.config.recovery)
-                self._enter(Quorum(QuorumId(0, 1), (me,), self.config.store))
+                self._enter(Quorum(QuorumId(epoch=0, seq=1), (me,), self.config.store))
                 return []
         raise LocalProtocolError(f"unknown event {event!r}")
 
@@ -190,42 +192,43 @@ class Replica(ReplicaState):
         A group that was asked to leave does so here if its grace period ends within a step.
         """
         out: list[Effect] = []
-        if self._beat_at is not None and now >= self._beat_at:
+        if self._next_beat_at is not None and now >= self._next_beat_at:
             out += self._send(self.heartbeat(now))
-            self._beat_at = now + self._beat_interval_s
-        # `_doubt_at` is set while a failed collective awaits the lighthouse's decision.
-        if self._doubt_at is not None and now >= self._doubt_at:
-            self._doubt_at = now + FAILED_AGAIN_S
+            self._next_beat_at = now + self._beat_interval_s
+        if self._resend_failure_at is not None and now >= self._resend_failure_at:
+            self._resend_failure_at = now + FAILED_AGAIN_S
             if self.quorum is not None:
                 out += self._send(Failed(self.quorum.id, None, "still waiting for a decision"))
-        if self._may_be_late and now >= self._look_at:
+        if self._may_be_late and now >= self._check_lateness_at:
             out += self._step_aside_if_late(now)
-        if self._leave_at is not None and now >= self._leave_at and not self.has_left:
-            # `_cut` aborts this member's collectives, since it may be waiting in one.
-            out += [*self._leave("drained: nobody took its place in time"), *self._cut()]
+        if self._leave_deadline is not None and now >= self._leave_deadline and not self.has_left:
+            out += [
+                *self._leave("drained: nobody took its place in time"),
+                *self._abort_collectives(),
+            ]
         return out
 
     def next_deadline(self) -> float | None:
         """Return when `tick` has something to do next, or None."""
-        leave_at = None if self.has_left else self._leave_at
-        look_at = self._look_at if self._may_be_late else None
-        deadlines = (self._beat_at, self._doubt_at, leave_at, look_at)
+        leave_at = None if self.has_left else self._leave_deadline
+        look_at = self._check_lateness_at if self._may_be_late else None
+        deadlines = (self._next_beat_at, self._resend_failure_at, leave_at, look_at)
         return min((at for at in deadlines if at is not None), default=None)
 
     # ---- the link (L1 to L6)
 
     def _ready_to_join(self, event: ReadyToJoin) -> list[Effect]:
-        self._start_from(event.start_step)
-        if self._is_ready:
+        self._set_start_step(event.start_step)
+        if self._is_ready_to_join:
             return []
-        self._is_ready = True
+        self._is_ready_to_join = True
         self.runs_along = event.runs_along
-        return self._link_up() if self._is_up else []
+        return self._link_up() if self._is_link_up else []
 
     def _link_up(self) -> list[Effect]:
         """Send Hello on the open link, if the process is ready to join (L6)."""
-        self._is_up = True
-        if not self._is_ready:
+        self._is_link_up = True
+        if not self._is_ready_to_join:
             return []
         out: list[Effect] = [] if self.holds_state else self._give_up_place()
         if self.wants_to_leave and self.lineage is None:
@@ -280,7 +283,7 @@ class Replica(ReplicaState):
             return []
         if message.lighthouse != self.lighthouse:
             # Drop the cached member lists: the new lighthouse does not know those quorums.
-            self._lists.clear()
+            self._known_quorums.clear()
         self.lighthouse = message.lighthouse
         # The lighthouse's journal does not cover these ranges of quorum ids. Hello repeats them.
         self._gaps = message.gaps
@@ -290,15 +293,14 @@ class Replica(ReplicaState):
             self.waiting_for = "the other groups to come to the end of a step"
         self.min_replicas = max(self.config.min_replicas, message.min_replicas)
         self._beat_interval_s = message.heartbeat_interval_s
-        self._beat_at = now + message.heartbeat_interval_s
+        self._next_beat_at = now + message.heartbeat_interval_s
         return []
 
     def _notice(self, message: Notice) -> list[Effect]:
         """Answer with Ready (L1). A member with state freezes; one without leaves its quorum."""
         if message.round < self.round:
             return []
-        # `_gone` is an ordered set of the members that seem to have failed. A Hello names them.
-        self._gone |= dict.fromkeys(message.victims)
+        self._suspects |= dict.fromkeys(message.victims)
         out: list[Effect] = []
         if message.round > self.round:
             fields: dict[str, object] = {
@@ -325,31 +327,31 @@ class Replica(ReplicaState):
         is_awaited = self.is_frozen and grant.round == self.round
         if not is_awaited or self.quorum is None or grant.quorum_id <= self.quorum.id:
             return []
-        new = self._resolve(grant.quorum_id, grant.members)
-        if new is None:
+        next_quorum = self._resolve(grant.quorum_id, grant.members)
+        if next_quorum is None:
             # The members came as a difference from a list that this member does not have.
             return self._send(self.hello())
-        if not new.is_member(self.member):
+        if not next_quorum.is_member(self.member):
             raise LocalProtocolError(f"grant {grant.quorum_id} without its receiver {self.member}")
-        how = self._apply_action(grant)
+        action_name = self._apply_action(grant)
         # A relieved member votes on no further step, since the older members have finished the job.
         self.is_relieved = self.is_relieved or self.member in grant.relieved
         self._proposals.clear()
         self.is_frozen = False
-        self._enter(new)
+        self._enter(next_quorum)
         fields: dict[str, object] = {
             "round": str(grant.round),
-            "quorum": str(new.id),
-            "members": len(new.members),
+            "quorum": str(next_quorum.id),
+            "members": len(next_quorum.members),
             "step": self.step,
             "attempt": self.attempt,
-            "action": how,
+            "action": action_name,
         }
         return [RoundDecided("granted", fields)]
 
     def _apply_action(self, grant: Grant) -> str:
         """Commit, abort or go on with the step. Return the name of that action, for the log."""
-        how = grant.action.name.lower()
+        action_name = grant.action.name.lower()
         if self.step < grant.step:
             # Others have seen the vote commit, so this member must have voted ok on that step.
             has_voted_ok = self.phase is Phase.VOTING and self.vote is True
@@ -358,37 +360,40 @@ class Replica(ReplicaState):
                     f"cannot commit late from {self.report()} to step {grant.step}"
                 )
             self._commit()
-            how = "late commit"
+            action_name = "late commit"
         elif self.attempt < grant.attempt:
             self._abort(grant.attempt)
-            how = "late abort"
+            action_name = "late abort"
         elif grant.action is Action.COMMIT:
             self._commit()
         elif grant.action is Action.ABORT:
             self._abort(grant.attempt + 1)
         else:
             self._change_phase(Transition.WENT_ON)
-        return how
+        return action_name
 
     def _switch(self, switch: Switch) -> list[Effect]:
         """Enter the quorum to which the lighthouse invites this member, if it has no state (L4)."""
-        new = self._resolve(switch.quorum_id, switch.members)
-        if new is None or self.lineage is not None or not new.is_member(self.member):
+        next_quorum = self._resolve(switch.quorum_id, switch.members)
+        if (
+            next_quorum is None
+            or self.lineage is not None
+            or not next_quorum.is_member(self.member)
+        ):
             return []
-        if self.quorum is not None and new.id <= self.quorum.id:
+        if self.quorum is not None and next_quorum.id <= self.quorum.id:
             return []
-        if self._left_quorum is not None and new.id <= self._left_quorum:
+        if self._left_quorum is not None and next_quorum.id <= self._left_quorum:
             # This member has aborted its collectives in that quorum, and the others may be past the
             # barrier. Only a failure round can give them all a new quorum.
             return self._send(
-                Failed(new.id, None, "it had left this group while its link was down")
+                Failed(next_quorum.id, None, "it had left this group while its link was down")
             )
-        # A member is *away* from a failed try to catch up until its script begins an iteration.
         # `founding` is the first lineage of a new history, or None if the quorum begins none.
         if self.is_away and switch.founding is None:
-            self._left_quorum = new.id
+            self._left_quorum = next_quorum.id
             why = "it was invited while it was away"
-            return self._send(Failed(new.id, None, why, steps_aside=True))
+            return self._send(Failed(next_quorum.id, None, why, steps_aside=True))
         out: list[Effect] = self._leave_quorum()
         if switch.founding is not None:
             # A new history begins, so this member's failures to join the old one no longer count.
@@ -401,8 +406,13 @@ class Replica(ReplicaState):
             self.attempt = 0
         self.has_dropped = False
         self._change_phase(Transition.STATE_TAKEN)
-        self._enter(new)
-        return [*out, Log("switched in", {"quorum": str(new.id), "members": len(new.members)})]
+        self._enter(next_quorum)
+        return [
+            *out,
+            Log(
+                "switched in", {"quorum": str(next_quorum.id), "members": len(next_quorum.members)}
+            ),
+        ]
 
     def _refused(self, message: Refused) -> list[Effect]:
         """Handle a refusal. Most refusals end this member's part in the job.
@@ -430,7 +440,7 @@ class Replica(ReplicaState):
         out: list[Effect] = [Log("evicted", {"member": str(self.member), "why": message.detail})]
         if self.wants_to_leave or self.has_left:
             self.has_left = True
-            return out + self._cut()
+            return out + self._abort_collectives()
         out += self._leave_quorum()
         self.member = MemberId(self.config.replica_id, message.incarnation)
         self._drop_state()
@@ -451,37 +461,36 @@ class Replica(ReplicaState):
         return out
 
     def _warn(self, text: str) -> list[Effect]:
-        if text == self._warned_of:
+        if text == self._last_warning:
             return []
-        self._warned_of = text
+        self._last_warning = text
         return [OperatorNeeded("operator needed", {"why": text}, why=text)]
 
     def _drop_state(self) -> None:
         """Give up the state, which no longer counts. The member will fetch the others' state."""
         if self.lineage is not None:
             # A slow rank of this group must still get the units that the other ranks were given.
-            self._dropped = (self.batch, self.units)
+            self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
             # The tensors of a member that was whole still hold its state, which is now outdated.
             self._has_older_state = not self.is_partial
         self.lineage = None
         self.is_partial = False
         self._change_phase(Transition.EVICTED)
-        self._begin_attempt(0)
+        self._reset_for_attempt(0)
         self.is_frozen = False
         self.is_relieved = False
         self.evictions += 1
 
     # ---- running along (P1 to P6)
 
-    def _on_the_way_in(
+    def _handle_joiner_event(
         self, event: LookForDonor | StepAside | Returned, now: float
     ) -> list[Effect]:
         """Handle an event of a process that does not hold the state yet."""
         match event:
             case LookForDonor():
                 config = self.config
-                # A donor is a member from which this group can copy the state. `_lends_at` has one
-                # address for each rank of this group.
+                # There is one address for each rank of this group.
                 ranks = len(self._lends_at)
                 return self._send(
                     AskDonor(config.releases, config.min_replicas, config.replica_id, ranks)
@@ -506,7 +515,7 @@ class Replica(ReplicaState):
         self._setbacks.note(setback, detail)
         self.needs_all_at_once = self._setbacks.needs_all_at_once
         self.is_away = True
-        self._doubt_at = now + FAILED_AGAIN_S
+        self._resend_failure_at = now + FAILED_AGAIN_S
         stays_out = self.stays_out
         if stays_out:
             self.waiting_for = "the end of the job, since this group stays out"
@@ -530,20 +539,20 @@ class Replica(ReplicaState):
     @property
     def _may_be_late(self) -> bool:
         """Whether this partial member is in its first steps, and may step aside if late (P6)."""
-        if not self.is_partial or self.is_away or self.has_left or not self._is_up:
+        if not self.is_partial or self.is_away or self.has_left or not self._is_link_up:
             return False
         knows_pace = self.plan is not None and self.plan.pace_s > 0
         return knows_pace and self.stopwatch.steps < COLD_STEPS
 
     def _step_aside_if_late(self, now: float) -> list[Effect]:
         assert self.plan is not None
-        self._look_at = now + LOOK_S
-        if self._computes_for(now) <= self._setbacks.patience_s(self.plan.pace_s):
+        self._check_lateness_at = now + LATENESS_CHECK_S
+        if self._computing_s(now) <= self._setbacks.patience_s(self.plan.pace_s):
             return []
         why = "its first steps take long: the others go on, and it joins them when it is done"
         return self._step_aside(Setback.LATE, why, now)
 
-    def _computes_for(self, now: float) -> float:
+    def _computing_s(self, now: float) -> float:
         """Return for how many seconds the script has computed without a collective."""
         activity, seconds = self.stopwatch.activity_at(now)
         return seconds if activity is Activity.COMPUTING else 0.0
@@ -553,28 +562,33 @@ class Replica(ReplicaState):
 
         A member that has sent WHOLE stops being partial, but only if the step has committed.
         """
-        said = {rank: ended.standings[rank] for rank in self.partial}
-        # If the step has aborted, WHOLE falls back to CHECKING, the standing just before it.
-        self.partial = {
-            rank: min(standing, Standing.CHECKING)
-            for rank, standing in said.items()
-            if standing is not Standing.WHOLE or not ended.is_ok
-        }
+        reported = {rank: ended.standings[rank] for rank in self.partial}
+        if ended.is_ok:
+            self.partial = {
+                rank: standing
+                for rank, standing in reported.items()
+                if standing is not Standing.WHOLE
+            }
+        else:
+            # WHOLE falls back to CHECKING, the standing just before it.
+            self.partial = {
+                rank: min(standing, Standing.CHECKING) for rank, standing in reported.items()
+            }
         if self.is_partial and self.rank not in self.partial:
             self.is_partial = False
-            self._hold_state()
+            self._become_whole()
 
-    def _hold_state(self) -> None:
+    def _become_whole(self) -> None:
         """Forget the earlier failures to join, now that this member is whole."""
         self.has_dropped = False
         self._setbacks.clear()
         self.needs_all_at_once = False
 
-    def _keeps_a_holder(self, proposal: Quorum) -> bool:
+    def _keeps_a_whole_member(self, proposal: Quorum) -> bool:
         """Return whether the proposal keeps a whole member, or is empty and so ends the job."""
         return not proposal.members or any(map(proposal.is_member, self.whole_members))
 
-    def _partial_in(self, proposal: Quorum) -> dict[int, Standing]:
+    def _expected_partial_members(self, proposal: Quorum) -> dict[int, Standing]:
         """Return who will probably run along in the proposal. Only its barrier tells for sure."""
         whole = set(self.whole_members)
         staying = sum(map(proposal.is_member, whole))
@@ -594,7 +608,7 @@ class Replica(ReplicaState):
         self.plan = self._plan(event.claims)
         self.units = self.plan.units
         self.partial = dict.fromkeys(self.plan.partial, Standing.ENTERED)
-        if self.is_partial and self._is_short(self.quorum):
+        if self.is_partial and self._is_below_minimum(self.quorum):
             # No step can commit without this member, so the others lose nothing if they pause while
             # it takes over the whole state.
             why = "the other groups are fewer than min_replicas, and need it at once"
@@ -625,14 +639,14 @@ class Replica(ReplicaState):
             # From now on steps commit with this partial member's vote, though it reports no state.
             self.has_dropped = True
         else:
-            self._hold_state()
+            self._become_whole()
         self._change_phase(Transition.STATE_TAKEN)
         return [Log("recovered", {"quorum": str(quorum_id), "step": self.step})]
 
     def cast_vote(self, ballot: Ballot) -> VoteCast | None:
         """Cast the group's vote, which cannot change afterwards within this attempt (T3).
 
-        A *ballot* is one rank's part of that vote. The training thread calls `cast_ballot`, which
+        A ballot is one rank's part of that vote. The training thread calls `cast_ballot`, which
         calls this once the ballots of all ranks are in. `ballot` then stands for all of them.
         Return None if the member cannot vote now, as after a freeze. Then call `next_move` again.
 
@@ -653,7 +667,7 @@ class Replica(ReplicaState):
         )
         self.voted_for = self._next_quorum(self.quorum, ballot)
         self._change_phase(Transition.VOTE_CAST)
-        self.is_asked = ballot.is_asked
+        self.is_state_requested = ballot.is_asked
         weights = None if self.is_partial else ballot.weights
         return VoteCast(self.quorum.id, self.vote, self.voted_for, weights, self._standing(ballot))
 
@@ -667,7 +681,7 @@ class Replica(ReplicaState):
         return ballot.standing if self.is_partial else Standing.WHOLE
 
     def _may_vote(self) -> bool:
-        is_interrupted = self.is_frozen or self._doubt_at is not None
+        is_interrupted = self.is_frozen or self.is_in_doubt
         return self.is_settled and self.phase is Phase.RUNNING and not is_interrupted
 
     def _next_quorum(self, quorum: Quorum, ballot: Ballot) -> QuorumId:
@@ -680,14 +694,14 @@ class Replica(ReplicaState):
         newest = max((quorum.id, *self._proposals))
         if newest == quorum.id:
             return newest
-        if self.partial and not self._keeps_a_holder(self._proposals[newest]):
+        if self.partial and not self._keeps_a_whole_member(self._proposals[newest]):
             return quorum.id
-        if ballot.ends_iteration or self._held_back >= HELD_BACK_MAX:
+        if ballot.ends_iteration or self._joiners_waited_steps >= JOINER_WAIT_STEPS_MAX:
             return newest
         has_joiners = not all(map(quorum.is_member, self._proposals[newest].member_ids))
         if not has_joiners:
             return newest
-        self._held_back += 1
+        self._joiners_waited_steps += 1
         return quorum.id
 
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
@@ -720,33 +734,32 @@ class Replica(ReplicaState):
     def _compared(self, event: Compared, now: float) -> list[Effect]:
         """Handle the result of comparing the weights, after a vote has shown that some differ.
 
-        The outcome of that vote was held back in `vote_to_count`. If this group's weights are
-        right, the step now commits or aborts by that outcome. A group whose weights differ from
-        those of most others drops its state instead (T4a).
+        If this group's weights are right, the step now commits or aborts by the deferred vote. A
+        group whose weights differ from those of most others drops its state instead (T4a).
         """
-        ended = self.vote_to_count
+        ended = self.deferred_vote
         if ended is None or not self._is_live(event.quorum_id):
             return []
-        self.vote_to_count = None
+        self.deferred_vote = None
         out: list[Effect] = []
         # A group whose own weights differ reports that. So does the quorum's first member.
-        is_odd = event.difference is Difference.HERE
-        if event.detail and (is_odd or self.rank == 0):
+        differs_here = event.difference is Difference.HERE
+        if event.detail and (differs_here or self.rank == 0):
             out.append(
                 Log("replicas differ", {"quorum": str(event.quorum_id), "detail": event.detail})
             )
-            out += self._send(Diverged(event.quorum_id, event.detail, is_odd))
+            out += self._send(Diverged(event.quorum_id, event.detail, differs_here))
         # NONE means that this group's weights are right, even if another group's differ.
         if event.difference is Difference.NONE:
             return out + self._vote_ended(msgspec.structs.replace(ended, are_equal=True), now)
         if event.difference is Difference.NO_MAJORITY:
             self.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
             return out
-        left = self._leave_quorum()
+        leaving = self._leave_quorum()
         self._drop_state()
         self.has_dropped = True
         self.waiting_for = "an invitation to recover the state of the other groups"
-        return [*left, *out]
+        return [*leaving, *out]
 
     def _vote_ended(self, event: VoteEnded, now: float) -> list[Effect]:
         """Commit or abort the step, and adopt a proposal that all members voted for (T4)."""
@@ -754,7 +767,7 @@ class Replica(ReplicaState):
             return []
         # The members' digests of their weights differ. The outcome waits for `_compared`.
         if not event.are_equal:
-            self.vote_to_count = event
+            self.deferred_vote = event
             return []
         is_overruled = self.is_partial and event.is_ok and bool(self.objection)
         if event.is_ok:
@@ -792,12 +805,12 @@ class Replica(ReplicaState):
             self.others_stay = size > 0
             fields = {"quorum": name, "step": self.step, "others": size}
             return [*out, Left("left", fields, step=self.step, others_stay=self.others_stay)]
-        if self._held_back >= HELD_BACK_MAX:
-            steps = self._held_back
+        if self._joiners_waited_steps >= JOINER_WAIT_STEPS_MAX:
+            steps = self._joiners_waited_steps
             fields = {"quorum": name, "steps": steps}
             out.append(JoinedWithinIteration("joined within an iteration", fields, steps=steps))
         assert self.quorum is not None
-        partial = self._partial_in(proposal)
+        partial = self._expected_partial_members(proposal)
         lets_in = not all(map(self.quorum.is_member, proposal.member_ids))
         self._enter(proposal)
         self.partial = partial
@@ -810,11 +823,11 @@ class Replica(ReplicaState):
             return []
         if self.has_left or self.is_frozen:
             return []
-        self._doubt_at = now + FAILED_AGAIN_S
+        self._resend_failure_at = now + FAILED_AGAIN_S
         peer = None
         if event.peer is not None and 0 <= event.peer < len(self.quorum.members):
             peer = self.quorum.members[event.peer].id
-            self._gone[peer] = None
+            self._suspects[peer] = None
         fields: dict[str, object] = {
             "quorum": str(event.quorum_id),
             "peer": str(peer),
@@ -823,7 +836,7 @@ class Replica(ReplicaState):
         failed = Failed(event.quorum_id, peer, event.detail, event.is_unreachable)
         return [Log("collective failed", fields), *self._send(failed)]
 
-    def _start_from(self, step: int | None) -> None:
+    def _set_start_step(self, step: int | None) -> None:
         """Make `step` the step at which this process would begin a history."""
         if step is None:
             return
@@ -834,7 +847,7 @@ class Replica(ReplicaState):
 
     def _send(self, message: ToLighthouse) -> list[Effect]:
         """Send the message if the link is up. Nothing is queued: the next Hello has all state."""
-        return [Send(message)] if self._is_up else []
+        return [Send(message)] if self._is_link_up else []
 
 
 def _log_refusal(message: Refused) -> Log:

@@ -1,17 +1,12 @@
 """The inputs and outputs of a member's state machine, and the messages among a group's ranks.
 
 The machine (replica.py) gets settings and *events* from its own process. It returns *moves*, each
-of which tells the training thread what to do next. A *unit* is the set of reductions whose results
-the script gets at once, such as those of one `backward()`. The *barrier* is the first collective of
-a new quorum. The *link* is the connection to the lighthouse.
+of which tells the training thread what to do next.
 
 In a group of several ranks, rank 0 is the leader and the others are its followers. Only the
 leader's machine takes part in the protocol with other groups. A follower's machine keeps what the
 leader has sent last. Each follower has one ordered connection to the leader, which is never
 reopened: when it ends, the group ends. docs/protocol.md has the whole picture.
-
-A *partial* member is a joiner that *runs along*: it follows the steps without contributing, while
-it copies the state from a *donor* (partial.py).
 """
 
 import dataclasses
@@ -311,7 +306,7 @@ class TrainAlone(msgspec.Struct, frozen=True):
     history: str
 
 
-_Result = (
+_RankResult = (
     ReadyToJoin
     | BarrierEnded
     | StateRecovered
@@ -324,8 +319,8 @@ _Result = (
     | StepAside
 )
 # These events happen on every rank of a group, and the followers report them to the leader.
-RankEvent = _Result | Ballot
-ReplicaEvent = LinkUp | LinkDown | _Result | Applied | VoteEnded | TrainAlone | Returned
+RankEvent = _RankResult | Ballot
+ReplicaEvent = LinkUp | LinkDown | _RankResult | Applied | VoteEnded | TrainAlone | Returned
 
 
 # ---- between the ranks of a replica group
@@ -339,23 +334,23 @@ class StepKey(msgspec.Struct, frozen=True, array_like=True):
     attempt: int
 
 
-class Batch(msgspec.Struct, frozen=True, array_like=True):
-    """The step and attempt that the current gradients were computed for."""
+class AttemptId(msgspec.Struct, frozen=True, array_like=True):
+    """Identifies one attempt at a step. Unlike a StepKey, it stays the same in a new quorum."""
 
     step: int
     attempt: int
-    # How often the group had lost its state when it began the batch.
+    # How often the group had lost its state when it began the attempt.
     evictions: int
 
 
 class Beginning(msgspec.Struct, frozen=True):
-    """A batch, and the quorum at the moment when the leader began it. All ranks get the same one.
+    """An attempt, and the quorum at the moment when the leader began it. All ranks get the same.
 
     `members` are the quorum's members without the partial ones, in rank order. They determine which
     samples a rank draws.
     """
 
-    batch: Batch
+    attempt_id: AttemptId
     members: tuple[MemberId, ...]
     member: MemberId  # this group
     # The remaining fields are set only if the quorum has partial members. `partial` and `donors`
@@ -373,7 +368,7 @@ class Beginning(msgspec.Struct, frozen=True):
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
-    """How a batch ended."""
+    """How an attempt ended."""
 
     committed: bool
     # How many steps have committed. It is -1 if the group has lost its state.
@@ -386,6 +381,10 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     lets_in: bool = False
     # A group that has not joined yet wants to read this group's state.
     is_asked: bool = False
+
+    @property
+    def has_lost_state(self) -> bool:
+        return self.step < 0
 
 
 # ---- a follower to the leader
@@ -468,17 +467,19 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
-    """The leader's script has begun batch `number`, and the followers must begin it too.
+    """The leader's script has begun an attempt, and the followers must begin it too.
 
-    The batch belongs to the quorum in the last View.
+    The attempt belongs to the quorum in the last View.
     """
 
+    # Its serial number among all attempts of this start of the group, counted from 1.
     number: int
-    batch: Batch
+    # The attempt itself. Messages keep the names of their fields.
+    batch: AttemptId
 
 
 class Decided(msgspec.Struct, frozen=True, array_like=True, tag="decided"):
-    """Batch `number` has ended with this outcome."""
+    """The attempt with this serial number has ended with this outcome."""
 
     number: int
     outcome: Outcome

@@ -8,19 +8,17 @@ in the table is our own bug: it raises LocalProtocolError and changes nothing. T
 Notice causes is not a transition: the phase stays, so that Ready can report it. Until the Grant,
 the only transitions are those of rules L2 (the Grant is applied) and L5 (the member is evicted).
 
-A member is *frozen* from the lighthouse's Notice of a failure until its decision, the Grant. The
-*barrier* is the first collective of a new quorum. A member is *settled* once it has passed the
-barrier and has the state. A *partial* member is a joiner that *runs along*: it follows the steps
-without contributing, while it copies the state (partial.py). Labels such as L2 and T1 name rules in
-docs/protocol.md, which also shows the table. In the comments on the fields, "it" is this member.
+Labels such as L2 and T1 name rules in docs/protocol.md, which also shows the table. In the comments
+on the fields, "it" is this member.
 """
 
 import enum
+from typing import NamedTuple
 
 from everstep.core.branches import Gap
 from everstep.core.member.partial import Setbacks, Standing
 from everstep.core.member.replica_events import (
-    Batch,
+    AttemptId,
     Beginning,
     Build,
     Compare,
@@ -114,6 +112,14 @@ def after(phase: Phase, transition: Transition) -> Phase:
         raise LocalProtocolError(f"{transition.name} cannot happen in phase {phase.name}") from None
 
 
+class DroppedAttempt(NamedTuple):
+    """The attempt that was under way when a member lost its state."""
+
+    attempt_id: AttemptId
+    # How many units its script had got in that attempt.
+    units: int
+
+
 class ReplicaState:
     """The state of one member. Read it under the lock that all calls of the machine share."""
 
@@ -127,20 +133,20 @@ class ReplicaState:
         # does not cover (core/branches.py).
         self.lighthouse = ""
         self._gaps: tuple[Gap, ...] = ()
-        self._is_up = False
+        self._is_link_up = False
         # No Hello is sent before the process is ready to join.
-        self._is_ready = False
+        self._is_ready_to_join = False
         # When the next heartbeat is due. It is None until a Welcome has come on this link.
-        self._beat_at: float | None = None
+        self._next_beat_at: float | None = None
         self._beat_interval_s = 0.0
         # If the lighthouse has refused it as a stranger, this is the reason. Otherwise it is "".
         self._stranger_because = ""
         # The last warning for the operator. The same one is not logged twice in a row.
-        self._warned_of = ""
+        self._last_warning = ""
 
         # -- Its quorum.
         self.quorum: Quorum | None = None
-        # The quorum's barrier has ended, and this member holds the state.
+        # The quorum's first collective, its *barrier*, has ended, and this member holds the state.
         self.is_settled = False
         # Who takes over the state from whom. It is computed from the *claims*, in which the members
         # tell each other in the barrier what state they hold.
@@ -150,10 +156,10 @@ class ReplicaState:
         self.waiting_for = THE_LIGHTHOUSE
         self._proposals: dict[QuorumId, Quorum] = {}
         # The number of steps in this quorum that joiners have waited for an iteration to begin.
-        self._held_back = 0
+        self._joiners_waited_steps = 0
         # The newest quorums that it has heard of, entered or only proposed. The lighthouse sends a
         # new member list as a difference from one of these.
-        self._lists: dict[QuorumId, Quorum] = BoundedDict(LISTS_KEPT_MAX)
+        self._known_quorums: dict[QuorumId, Quorum] = BoundedDict(LISTS_KEPT_MAX)
         # The last quorum that it has left. Its collectives are aborted, so it cannot be re-entered.
         self._left_quorum: QuorumId | None = None
 
@@ -173,7 +179,7 @@ class ReplicaState:
         self.tag: LineageEntry | None = None
         # A vote that has ended, but showed that the weights differ. Its outcome is applied only
         # after the comparison.
-        self.vote_to_count: VoteEnded | None = None
+        self.deferred_vote: VoteEnded | None = None
         # The reason for this group's latest vote of no. On a leader it may be a follower's reason.
         self.objection = ""
 
@@ -181,30 +187,27 @@ class ReplicaState:
         # The newest failure round. A member with state is frozen from the Notice until the Grant.
         self.round: FailureRound = NO_ROUND
         self.is_frozen = False
-        # When to report a failed collective to the lighthouse again. It is None unless the member
-        # is *in doubt*: a collective has failed, and the lighthouse has not decided yet.
-        self._doubt_at: float | None = None
-        # These members seem to be gone. A Hello names them, in case the lighthouse does not know.
-        self._gone: dict[MemberId, None] = {}
+        # When to report a failed collective to the lighthouse again, or None if none has failed.
+        self._resend_failure_at: float | None = None
+        # The ordered set of the members that seem to be gone. A Hello names them, in case the
+        # lighthouse does not know.
+        self._suspects: dict[MemberId, None] = {}
         # How often it has lost its state.
         self.evictions = 0
-        # The batch (the step and attempt) that was under way when it last lost its state, and how
-        # many units the script had got in that batch.
-        self._dropped: tuple[Batch, int] | None = None
+        self._dropped_attempt: DroppedAttempt | None = None
         # It has dropped its state since it last entered a quorum, because its weights differed or
         # because it was only a partial member.
         self.has_dropped = False
 
         self._init_running_along()
-
         self._init_end()
         self._init_heartbeats()
 
     def _init_end(self) -> None:
         """Set up the fields that say whether and how this member's part in the job ends."""
         self.wants_to_leave = False
-        # The deadline of a request to leave. It leaves then, even if no step boundary has come.
-        self._leave_at: float | None = None
+        # It leaves then, even if no step boundary has come.
+        self._leave_deadline: float | None = None
         self.has_left = False
         # The older members have finished the job, so it leaves instead of casting its next vote.
         self.is_relieved = False
@@ -214,7 +217,7 @@ class ReplicaState:
         self.refusal: Refused | None = None
 
     def _init_running_along(self) -> None:
-        """Set up what concerns partial members (partial.py)."""
+        """Set up what concerns joiners that follow the steps while they copy (partial.py)."""
         # This process can run along, and let others do so.
         self.runs_along = False
         # The addresses at which this group's ranks serve their state while they train.
@@ -238,7 +241,7 @@ class ReplicaState:
         self.donor = Donor()
         self.donors_named = 0
         # At the last vote, a group that has not joined yet wanted to read this group's state.
-        self.is_asked = False
+        self.is_state_requested = False
 
     def _init_heartbeats(self) -> None:
         """Set up what the heartbeats report. No rule of a member depends on these fields."""
@@ -266,9 +269,8 @@ class ReplicaState:
         A *move* is what the training thread must do next (`next_move`). That thread calls this
         under the lock, before it makes the move.
         """
-        # A collective has failed, or a failure round has begun since the last call.
-        is_struck = self._doubt_at is not None or self.round != self._round_booked
-        if is_struck and self.lineage is not None:
+        is_new_round = self.round != self._round_booked
+        if (self.is_in_doubt or is_new_round) and self.lineage is not None:
             self.stopwatch.note_failure(now)
         self._round_booked = self.round
         self.stopwatch.ledger.enter(self._account_of(move), now)
@@ -278,31 +280,36 @@ class ReplicaState:
             return Account.WAITING if self.quorum is None else Account.RECOVERING
         if self.is_partial:
             return Account.RECOVERING
-        if self._doubt_at is not None and not self.is_frozen:
+        if self.is_in_doubt and not self.is_frozen:
             return Account.DETECTING
         if self.is_frozen or not self.is_settled:
             return Account.RECONFIGURING
-        is_short = (
-            isinstance(move, Wait) and self.quorum is not None and self._is_short(self.quorum)
+        is_below_minimum = (
+            isinstance(move, Wait)
+            and self.quorum is not None
+            and self._is_below_minimum(self.quorum)
         )
         # Some members have entered this quorum without state, and no step has committed since.
         awaits_joiners = (
             self.plan is not None and self.plan.source_of and self.plan.lineage.step == self.step
         )
-        if is_short or awaits_joiners:
+        if is_below_minimum or awaits_joiners:
             return Account.WAITING
         return Account.RECONFIGURING if self.stopwatch.is_disturbed else Account.TRAINING
 
     def heartbeat(self, now: float) -> Heartbeat:
         """Return the heartbeat to send now."""
         stopwatch = self.stopwatch
-        if self._beat_at is not None:
-            stopwatch.note_heartbeat(self._beat_at, now)
+        if self._next_beat_at is not None:
+            stopwatch.note_heartbeat(self._next_beat_at, now)
         if not self.holds_state:
             # A group reports its recovery until every rank has its part, and a little longer.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
-        failed = self.failed_save
+        failed_save = None
+        if (failure := self.failed_save) is not None:
+            failed_at, reason = failure
+            failed_save = (max(0.0, now - failed_at), reason)
         return Heartbeat(
             step=max(0, self.step),
             phase=int(self.phase),
@@ -317,7 +324,7 @@ class ReplicaState:
             job_time=stopwatch.job_time,
             full_pace=stopwatch.full_pace,
             saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
-            failed_save=(max(0.0, now - failed[0]), failed[1]) if failed is not None else None,
+            failed_save=failed_save,
             loss=self.loss,
             # After a restart, a loop that counts by itself may run past the job's last step.
             may_overrun=self.counts_by_itself and self.has_returned,
@@ -331,12 +338,12 @@ class ReplicaState:
 
         The beginning and the end of a fetch are sent to the lighthouse at once.
         """
-        begins_or_ends = self._keep_recovery(report)
-        if begins_or_ends and self._beat_at is not None:
+        begins_or_ends = self._store_recovery_report(report)
+        if begins_or_ends and self._next_beat_at is not None:
             return [Send(self.heartbeat(now))]
         return []
 
-    def _keep_recovery(self, report: RecoveryReport) -> bool:
+    def _store_recovery_report(self, report: RecoveryReport) -> bool:
         """Keep the report for the heartbeats. Return whether a fetch begins or ends with it."""
         before = self._recovery
         self._recovery = report
@@ -347,10 +354,15 @@ class ReplicaState:
     # ---- questions
 
     @property
+    def is_in_doubt(self) -> bool:
+        """Whether a collective has failed, and the lighthouse has not decided yet."""
+        return self._resend_failure_at is not None
+
+    @property
     def waits_since(self) -> float | None:
         """When this member began to wait for others in a collective. It is None at other times."""
         activity, since = self.stopwatch.doing
-        waits_for_lighthouse = self.is_frozen or self._doubt_at is not None
+        waits_for_lighthouse = self.is_frozen or self.is_in_doubt
         if activity is not Activity.WAITING or waits_for_lighthouse or self.quorum is None:
             return None
         return since if len(self.quorum.members) > 1 else None
@@ -401,7 +413,7 @@ class ReplicaState:
     @property
     def awaits_plan(self) -> bool:
         """Whether a rank of this group is still in the barrier, which no failure has cut short."""
-        is_undecided = self.plan is None and not self.is_settled and self._doubt_at is None
+        is_undecided = self.plan is None and not self.is_settled and not self.is_in_doubt
         return is_undecided and self.quorum is not None and not self.is_frozen and not self.has_left
 
     def next_move(self, *, at_vote: bool = False) -> Move:
@@ -417,7 +429,7 @@ class ReplicaState:
             return Wait(
                 "a group may have failed; the lighthouse asks each, and decides who goes on"
             )
-        if self._doubt_at is not None:
+        if self.is_in_doubt:
             return Wait("a collective failed; the lighthouse decides")
         if not self.is_settled:
             if self.plan is None or self.lineage is not None:
@@ -433,7 +445,7 @@ class ReplicaState:
                 runs_along=rank in plan.partial,
             )
         if self.phase is Phase.VOTING:
-            return Compare(self.quorum) if self.vote_to_count is not None else Wait("the vote")
+            return Compare(self.quorum) if self.deferred_vote is not None else Wait("the vote")
         return self._move_to_vote(self.quorum) if at_vote else Reduce(self.quorum, self.attempt)
 
     def _claim(self) -> Claim:
@@ -449,51 +461,48 @@ class ReplicaState:
             pace_s=self.stopwatch.pace_s,
         )
 
-    def _is_short(self, quorum: Quorum) -> bool:
+    def _is_below_minimum(self, quorum: Quorum) -> bool:
         return len(quorum.members) - len(self.partial) < self.min_replicas
 
     def _move_to_vote(self, quorum: Quorum) -> Move:
-        is_short = self._is_short(quorum)
-        if is_short and self.vote is None and not self._proposals and not self.is_relieved:
+        is_below_minimum = self._is_below_minimum(quorum)
+        if is_below_minimum and self.vote is None and not self._proposals and not self.is_relieved:
             return Wait(
                 f"{len(self.whole_members)} replica groups are fewer than "
                 f"min_replicas={self.min_replicas}"
             )
         # A quorum below `min_replicas` cannot commit, but votes no if a new quorum is proposed. The
         # vote lets the joiners in, since a proposal is adopted even if the step aborts (T4).
-        return Vote(quorum, must_be_no=is_short and self.vote is None)
+        return Vote(quorum, must_be_no=is_below_minimum and self.vote is None)
 
     @property
-    def batch(self) -> Batch:
-        """The batch of the current attempt."""
-        return Batch(self.step, self.attempt, self.evictions)
+    def attempt_id(self) -> AttemptId:
+        return AttemptId(self.step, self.attempt, self.evictions)
 
-    def given_in(self, batch: Batch) -> int:
-        """Return how many units the script gets in `batch`, even if the state was dropped since.
+    def given_in(self, attempt_id: AttemptId) -> int:
+        """Return how many units the script gets in an attempt, even if the state was dropped since.
 
         A slow rank must still get these units, because the other ranks' scripts already have them
         and may be waiting for this rank in a collective of the group.
         """
-        if batch == self.batch:
+        if attempt_id == self.attempt_id:
             return self.units
-        if self._dropped is None:
-            return 0
-        dropped_batch, units = self._dropped
-        return units if dropped_batch == batch else 0
+        dropped = self._dropped_attempt
+        return dropped.units if dropped is not None and dropped.attempt_id == attempt_id else 0
 
     @property
     def has_begun(self) -> bool:
-        """Whether the leader has begun this rank's next batch. It can be True only on followers."""
+        """Whether the leader has begun this rank's next attempt. It is True only on followers."""
         return False
 
     def beginning(self) -> Beginning:
-        """Describe a batch that this group would begin now."""
+        """Describe an attempt that this group would begin now."""
         quorum = self.quorum
         rank = self.rank
         if not self.partial or self.plan is None or quorum is None or rank is None:
-            return Beginning(self.batch, self.whole_members, self.member)
+            return Beginning(self.attempt_id, self.whole_members, self.member)
         return Beginning(
-            self.batch,
+            self.attempt_id,
             self.whole_members,
             self.member,
             partial=self.partial,
@@ -508,7 +517,7 @@ class ReplicaState:
         return Report(
             member=self.member,
             quorum_id=self.quorum.id if self.quorum is not None else None,
-            is_unsettled=self.is_frozen or not self.is_settled or self._doubt_at is not None,
+            is_unsettled=self.is_frozen or not self.is_settled or self.is_in_doubt,
             lineage=self.lineage if self.holds_state else None,
             attempt=self.attempt,
             phase=self.phase,
@@ -516,14 +525,16 @@ class ReplicaState:
             tag=self.tag,
             voted_for=self.voted_for if self.phase is Phase.VOTING else None,
             has_dropped=self.has_dropped,
-            newest=max(self._lists, default=None),
+            newest=max(self._known_quorums, default=None),
             is_away=self.is_away,
         )
 
     def hello(self) -> Hello:
         """Return the first message on a link, which describes this member's whole state."""
         config = self.config
-        last = self.quorum or max(self._lists.values(), key=lambda known: known.id, default=None)
+        last = self.quorum or max(
+            self._known_quorums.values(), key=lambda known: known.id, default=None
+        )
         peers = last.member_ids[:PEERS_NAMED_MAX] if last is not None else ()
         return Hello(
             report=self.report(),
@@ -537,7 +548,7 @@ class ReplicaState:
             start_step=config.start_step,
             workers=config.workers,
             quorum=self.quorum if self._stranger_because else None,
-            gone=tuple(self._gone)[:NAMES_MAX] if self.quorum is not None else (),
+            gone=tuple(self._suspects)[:NAMES_MAX] if self.quorum is not None else (),
             script=config.script,
             releases=config.releases,
             drain_grace_s=config.drain_grace_s,
@@ -558,12 +569,12 @@ class ReplicaState:
         self.quorum = None
         self.plan = None
         self.partial = {}
-        self._doubt_at = None
+        self._resend_failure_at = None
         self.is_settled = False
         self._proposals.clear()
         return out
 
-    def _cut(self) -> list[Effect]:
+    def _abort_collectives(self) -> list[Effect]:
         """Abort this member's collectives when it leaves, since one may be without a timeout."""
         return [Sever(self.quorum.id)] if self.quorum is not None else []
 
@@ -573,22 +584,22 @@ class ReplicaState:
         self.plan = None
         self.partial = {}
         self.lets_in = False
-        self._doubt_at = None
-        self.vote_to_count = None
+        self._resend_failure_at = None
+        self.deferred_vote = None
         self.is_settled = False
-        self._gone.clear()
-        self._held_back = 0
-        self._lists[quorum.id] = quorum
+        self._suspects.clear()
+        self._joiners_waited_steps = 0
+        self._known_quorums[quorum.id] = quorum
         for older in [proposed for proposed in self._proposals if proposed <= quorum.id]:
             del self._proposals[older]
 
     def _resolve(self, quorum_id: QuorumId, change: MembersChange) -> Quorum | None:
         """Return the quorum that `change` describes, or None if its base is no longer kept."""
-        base = self._lists.get(change.base) if change.base is not None else None
+        base = self._known_quorums.get(change.base) if change.base is not None else None
         if change.base is not None and base is None:
             return None
         quorum = apply_change(change, quorum_id, base)
-        self._lists[quorum.id] = quorum
+        self._known_quorums[quorum.id] = quorum
         return quorum
 
     def _plan(self, claims: tuple[Claim, ...]) -> RecoveryPlan:
@@ -600,7 +611,7 @@ class ReplicaState:
     def _is_live(self, quorum_id: QuorumId) -> bool:
         """Return whether a result from this quorum still counts (L7)."""
         is_current = self.quorum is not None and quorum_id == self.quorum.id
-        return is_current and self.is_settled and not self.is_frozen and self._doubt_at is None
+        return is_current and self.is_settled and not self.is_frozen and not self.is_in_doubt
 
     def _commit(self) -> None:
         if self.tag is None or self.lineage is None:
@@ -609,13 +620,13 @@ class ReplicaState:
         self._change_phase(Transition.COMMITTED)
         self.lineage = lineage
         self.stopwatch.steps += 1
-        self._begin_attempt(0)
+        self._reset_for_attempt(0)
 
     def _abort(self, next_attempt: int) -> None:
         self._change_phase(Transition.ABORTED)
-        self._begin_attempt(next_attempt)
+        self._reset_for_attempt(next_attempt)
 
-    def _begin_attempt(self, attempt: int) -> None:
+    def _reset_for_attempt(self, attempt: int) -> None:
         self.attempt = attempt
         self.units = 0
         self.tag = None

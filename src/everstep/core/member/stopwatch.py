@@ -55,18 +55,18 @@ class Stopwatch:
     _had_section: bool = False
     # The longest stretch of computing in the current step, and in each recent step.
     _longest_in_step_s: float = 0.0
-    _recent_s: tuple[float, ...] = ()
+    _recent_longest_s: tuple[float, ...] = ()
     # When the last pause of the whole process ended, and how long it was.
-    _pause: tuple[float, float] = (0.0, 0.0)
+    _last_pause: tuple[float, float] = (0.0, 0.0)
 
     # The seconds that the script has computed, by the name of what it did, up to `_counted_at`.
     _computed_s: dict[str, float] = dataclasses.field(default_factory=dict)
     _counted_at: float = 0.0
     # The part of its loop that the script is in: MODEL (the forward and backward pass), or BETWEEN
     # (its own code between steps).
-    _part: str = MODEL
+    _loop_part: str = MODEL
     # Whether the script's module reports its forward passes. If not, all time counts as MODEL.
-    _shows_passes: bool = False
+    _sees_forward_passes: bool = False
     _is_loading: bool = False
 
     # ---- what the training thread reports
@@ -74,17 +74,18 @@ class Stopwatch:
     def mark(self, activity: Activity, now: float) -> None:
         """Note that another activity begins. This is cheap enough to call for every collective."""
         before, since = self.doing
-        self._count(now)
+        self._add_computing_time(now)
         self.doing = (activity, now)
         if activity is Activity.COMPUTING:
             self.is_disturbed = False
             self.ledger.enter(Account.TRAINING, now)
         if before is not Activity.COMPUTING:
             return
-        if self.steps > STEPS_WARM_UP and not self._had_section:
-            self.longest_s = max(now - since, self.longest_s * LONGEST_DECAY)
         if not self._had_section:
-            self._longest_in_step_s = max(now - since, self._longest_in_step_s)
+            stretch_s = now - since
+            if self.steps > STEPS_WARM_UP:
+                self.longest_s = max(stretch_s, self.longest_s * LONGEST_DECAY)
+            self._longest_in_step_s = max(stretch_s, self._longest_in_step_s)
         self._had_section = bool(self._sections)
 
     def note_failure(self, now: float) -> None:
@@ -100,46 +101,46 @@ class Stopwatch:
         Each pass is a sign of life, and restarts the activity's timer. The activity stays
         EVALUATING after the pass, while the script computes a metric or loads more data.
         """
-        self._count(now)
+        self._add_computing_time(now)
         activity, _ = self.doing
         if activity in SCRIPT_ACTIVITIES:
             self.doing = (Activity.EVALUATING, now)
 
     def train(self, now: float) -> None:
         """Note that a forward pass in training mode begins."""
-        self._count(now)
-        self._part = MODEL
-        self._shows_passes = True
+        self._add_computing_time(now)
+        self._loop_part = MODEL
+        self._sees_forward_passes = True
         activity, _ = self.doing
         if activity is Activity.EVALUATING:
             self.doing = (Activity.COMPUTING, now)
 
     def load(self, now: float, *, is_over: bool) -> None:
         """Note that the script asks a DataLoader for a batch or, with `is_over`, has got it."""
-        self._count(now)
+        self._add_computing_time(now)
         self._is_loading = not is_over
 
     def step_ended(self) -> None:
         """Note that the script goes on to its next step."""
-        self._part = BETWEEN if self._shows_passes else MODEL
-        self._recent_s = (*self._recent_s, self._longest_in_step_s)[-STEPS_RECENT:]
+        self._loop_part = BETWEEN if self._sees_forward_passes else MODEL
+        self._recent_longest_s = (*self._recent_longest_s, self._longest_in_step_s)[-STEPS_RECENT:]
         self._longest_in_step_s = 0.0
 
     def open_section(self, name: str, now: float) -> None:
         """Open a section. Until it is closed, the lighthouse does not call this member stuck."""
-        self._count(now)
+        self._add_computing_time(now)
         self._had_section = True
         self._sections = (*self._sections, name[:SECTION_CHARS_MAX])
 
     def close_section(self, now: float) -> None:
         """Close the innermost section, and restart the timer of the script's activity."""
-        self._count(now)
+        self._add_computing_time(now)
         self._sections = self._sections[:-1]
         activity, _ = self.doing
         if activity in SCRIPT_ACTIVITIES:
             self.doing = (activity, now)
 
-    def _count(self, now: float) -> None:
+    def _add_computing_time(self, now: float) -> None:
         """If the script was running, add the time since the last call to `_computed_s`."""
         activity, _ = self.doing
         if activity in SCRIPT_ACTIVITIES:
@@ -150,7 +151,7 @@ class Stopwatch:
             elif self._is_loading:
                 name = LOADING
             else:
-                name = self._part
+                name = self._loop_part
             if name in self._computed_s or len(self._computed_s) < SECTIONS_MAX:
                 self._computed_s[name] = self._computed_s.get(name, 0.0) + now - self._counted_at
         self._counted_at = now
@@ -161,7 +162,7 @@ class Stopwatch:
         """Note when a heartbeat is made. A very late one shows that the process has paused."""
         late_s = now - due_at
         if late_s >= PAUSE_S:
-            self._pause = (now, late_s)
+            self._last_pause = (now, late_s)
 
     def activity_at(self, now: float) -> tuple[Activity, float]:
         """Return the training thread's activity, and for how many seconds it has lasted.
@@ -169,7 +170,7 @@ class Stopwatch:
         A pause of this process is left out, so that it is not held against any member.
         """
         activity, since = self.doing
-        paused_until, paused_s = self._pause
+        paused_until, paused_s = self._last_pause
         if since < paused_until:
             since += paused_s
         return activity, max(0.0, now - since)
@@ -177,7 +178,7 @@ class Stopwatch:
     @property
     def pace_s(self) -> float:
         """The script's longest recent stretch of computing, or 0 before its first step."""
-        return max((self.longest_s, *self._recent_s))
+        return max((self.longest_s, *self._recent_longest_s))
 
     @property
     def section(self) -> str:

@@ -41,10 +41,10 @@ class Vouching:
         # round for which it has *frozen*, that is, aborted its collectives.
         self.heard_at = dict.fromkeys(ranks, now)
         self.beats: dict[int, RankBeat] = {}
-        self._froze: dict[int, FailureRound] = dict.fromkeys(self.heard_at, NO_ROUND)
+        self._frozen_round: dict[int, FailureRound] = dict.fromkeys(self.heard_at, NO_ROUND)
         # Whether a Ready, or a Hello, was held back and must be sent as soon as that is allowed.
-        self._owes_ready = False
-        self._owes_hello = False
+        self._is_ready_pending = False
+        self._is_hello_pending = False
 
     def heartbeat(self, own: Heartbeat) -> Heartbeat:
         """Return the group's heartbeat, made from the leader's and the followers' beats.
@@ -71,7 +71,7 @@ class Vouching:
 
     def froze(self, rank: int, round_: FailureRound) -> None:
         """Note that a rank has aborted its collectives for this failure round."""
-        self._froze[rank] = max(round_, self._froze[rank])
+        self._frozen_round[rank] = max(round_, self._frozen_round[rank])
 
     def may_send(self, effect: Send, now: float) -> bool:
         """Return whether to send this message now.
@@ -80,33 +80,33 @@ class Vouching:
         """
         match effect.message:
             case Ready(round_):
-                self._owes_ready = not self._have_all_frozen(round_)
-                return not self._owes_ready
+                self._is_ready_pending = not self._have_all_frozen(round_)
+                return not self._is_ready_pending
             case Heartbeat():
                 return not self._is_anyone_silent(now)
             case Hello():
-                self._owes_hello = self._is_anyone_silent(now)
+                self._is_hello_pending = self._is_anyone_silent(now)
                 # A Hello contains everything that a Ready would.
-                self._owes_ready = False
-                return not self._owes_hello
+                self._is_ready_pending = False
+                return not self._is_hello_pending
         return True
 
-    def takes_ready(self, round_: FailureRound) -> bool:
+    def pop_due_ready(self, round_: FailureRound) -> bool:
         """Return True once, when a Ready that was held back is due. The caller makes a new one."""
-        is_due = self._owes_ready and self._have_all_frozen(round_)
+        is_due = self._is_ready_pending and self._have_all_frozen(round_)
         if is_due:
-            self._owes_ready = False
+            self._is_ready_pending = False
         return is_due
 
-    def takes_hello(self, now: float) -> bool:
+    def pop_due_hello(self, now: float) -> bool:
         """Return True once, when a Hello that was held back is due. The caller makes a new one."""
-        is_due = self._owes_hello and not self._is_anyone_silent(now)
+        is_due = self._is_hello_pending and not self._is_anyone_silent(now)
         if is_due:
-            self._owes_hello = False
+            self._is_hello_pending = False
         return is_due
 
     def _have_all_frozen(self, round_: FailureRound) -> bool:
-        return all(froze >= round_ for froze in self._froze.values())
+        return all(newest >= round_ for newest in self._frozen_round.values())
 
     def _is_anyone_silent(self, now: float) -> bool:
         limit = self.interval_s or SILENT_AFTER_S
@@ -129,4 +129,8 @@ def _computed_by_group(by_rank: Mapping[int, Mapping[str, int]]) -> dict[str, in
 
 def _slowest_rank(by_rank: Mapping[int, Mapping[str, int]]) -> int:
     """Return the rank that spends most time outside the model, since the others wait for it."""
-    return max(by_rank, key=lambda rank: sum(by_rank[rank].values()) - by_rank[rank].get(MODEL, 0))
+
+    def outside_model_ms(rank: int) -> int:
+        return sum(by_rank[rank].values()) - by_rank[rank].get(MODEL, 0)
+
+    return max(by_rank, key=outside_model_ms)
