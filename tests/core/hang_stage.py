@@ -180,7 +180,7 @@ class HangStage:
             heartbeat_at=page.heartbeat_at,
             sections=sections,
             outside_since=None if is_inside or not ends else max(ends),
-            passed_at=max(
+            wait_ended_at=max(
                 (at for (name, _), at in page.closed.items() if name in self._waits), default=None
             ),
             observed=dict(page.observed),

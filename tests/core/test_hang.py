@@ -8,7 +8,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everstep.core.hangs.hang import POLL_MIN_S, Hung
-from everstep.core.hangs.limits import ENOUGH, HEARTBEAT, LimitPolicy, Limits, Observed, faded
+from everstep.core.hangs.limits import (
+    HEARTBEAT,
+    INTERVALS_MIN,
+    LimitPolicy,
+    Limits,
+    Observed,
+    decayed,
+)
 from tests.core.hang_stage import HangStage
 from tests.core.story import told_again
 
@@ -127,23 +134,23 @@ def test_a_learned_limit_is_at_least_the_factor_times_what_any_rank_saw(
 ) -> None:
     limits = Limits(LimitPolicy(safety_factor=factor, floor_s=2.0))
     for rank, seconds in enumerate(longest):
-        limits.note(rank, {"step": Observed(ENOUGH, seconds)})
+        limits.note(rank, {"step": Observed(INTERVALS_MIN, seconds)})
     assert limits.limit("step") == max(2.0, factor * max(longest))
 
 
 def test_an_interval_counts_for_half_after_a_hundred_times_its_length() -> None:
-    assert faded(60.0, 6000.0) == 30.0
-    assert faded(60.0, 0.0) == 60.0
-    assert faded(0.0, 5.0) == 0.0
+    assert decayed(60.0, 6000.0) == 30.0
+    assert decayed(60.0, 0.0) == 60.0
+    assert decayed(0.0, 5.0) == 0.0
 
 
 def test_what_a_rank_saw_counts_until_its_next_process_has_seen_enough() -> None:
     limits = Limits(LimitPolicy(floor_s=1.0, safety_factor=5.0))
-    limits.note(0, {"step": Observed(ENOUGH, 60.0)})
+    limits.note(0, {"step": Observed(INTERVALS_MIN, 60.0)})
     limits.forget(0)
-    limits.note(0, {"step": Observed(ENOUGH - 1, 1.0)})
+    limits.note(0, {"step": Observed(INTERVALS_MIN - 1, 1.0)})
     assert limits.limit("step") == 300.0
-    limits.note(0, {"step": Observed(ENOUGH, 1.0)})
+    limits.note(0, {"step": Observed(INTERVALS_MIN, 1.0)})
     assert limits.limit("step") == 5.0
 
 

@@ -2,7 +2,7 @@
 
 import itertools
 
-from everstep.core.hangs.stalls import OVERDUE_BUSY_S, Sight, StallJudge, StallPolicy, Stepped
+from everstep.core.hangs.stalls import OVERDUE_BUSY_S, LastStep, RankSample, StallJudge, StallPolicy
 
 BACKWARD = ("/env/site-packages/torch/autograd/graph.py", 9, "_engine_run_backward")
 
@@ -10,7 +10,7 @@ BACKWARD = ("/env/site-packages/torch/autograd/graph.py", 9, "_engine_run_backwa
 def at(line, *inner, io_bytes=0):
     frames = [*inner, ("/home/train.py", line, "<module>")]
     text = "".join(f'  File "{file}", line {number} in {call}\n' for file, number, call in frames)
-    return Sight(f"Thread 0x1 (most recent call first):\n{text}", io_bytes)
+    return RankSample(f"Thread 0x1 (most recent call first):\n{text}", io_bytes)
 
 
 class Ranks:
@@ -20,12 +20,12 @@ class Ranks:
         self.judge = StallJudge(StallPolicy(**policy))
         self.names = [f"rank {number}" for number in range(count)]
         self.now = 0.0
-        self.stepped = Stepped(0, 0.0)
+        self.stepped = LastStep(0, 0.0)
 
     def step(self, seconds, steps_per_s=10):
         for _ in range(seconds):
             self.now += 1
-            self.stepped = Stepped(self.stepped.steps + steps_per_s, self.now)
+            self.stepped = LastStep(self.stepped.steps + steps_per_s, self.now)
             assert not self.judge.note(dict.fromkeys(self.names, self.stepped), self.now)
         return self
 

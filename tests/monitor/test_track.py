@@ -1,10 +1,10 @@
 """The longest interval of late, as a worker keeps it."""
 
-from everstep.core.hangs.limits import ENOUGH, WARM_UP, Observed
+from everstep.core.hangs.limits import INTERVALS_MIN, WARM_UP, Observed
 from everstep.monitor.track import WINDOW_NS, Track
 
 S = 1_000_000_000
-SOON = WARM_UP + ENOUGH
+SOON = WARM_UP + INTERVALS_MIN
 
 
 def beats(track: Track, first: int, count: int, seconds: float, begun: int) -> int:
@@ -49,7 +49,7 @@ def test_what_an_earlier_process_saw_counts_from_the_start_and_fades_from_then_o
     assert track.observed == Observed(100, 60.0)
     now = beats(track, 1, SOON, 1.0, S)
     track.seed(Observed(100, 60.0))
-    assert track.observed == Observed(100 + ENOUGH, 60.0)
+    assert track.observed == Observed(100 + INTERVALS_MIN, 60.0)
     beats(track, SOON + 1, 6_000, 1.0, now)
     assert 29.0 < track.observed.longest_s < 32.0
 
@@ -58,4 +58,4 @@ def test_a_second_thread_that_counts_from_one_takes_no_interval_away() -> None:
     track = Track(lambda *_: None)
     now = beats(track, 1, SOON, 0.5, S)
     beats(track, 1, WARM_UP + 1, 0.5, now)
-    assert track.observed.count == ENOUGH
+    assert track.observed.count == INTERVALS_MIN

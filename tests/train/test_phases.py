@@ -47,7 +47,7 @@ def test_steps_beat_and_open_sections_that_end_with_the_manager() -> None:
     assert {HEARTBEAT, OUTSIDE, REDUCTION, VOTE, WAITING} <= set(here.observed())
     view = PageReader(here.words).read()
     assert "everstep" not in str(view.sections)
-    assert view.passed_at is None
+    assert view.wait_ended_at is None
 
 
 def test_a_manager_in_another_thread_does_not_stand_in_this_ones_way() -> None:

@@ -23,7 +23,7 @@ from everstep.core.status.standstill import BUSY_S
 from everstep.launcher.settings import JobSettings
 from everstep.link.node import NodeClient
 from everstep.monitor.reader import Monitor
-from everstep.monitor.step_probe import StepProbe, sights_of
+from everstep.monitor.step_probe import StepProbe, samples_of
 
 POLL_S = 1.0
 # The polling interval is shortened so that the shortest stall limit spans this many polls.
@@ -167,9 +167,9 @@ class StepWatch:
             return
         stall = None
         # `note` returns True once a rank has made no step for half the limit. Only then are the
-        # ranks' stacks and I/O counters fetched (`sights_of`), which may take a second.
+        # ranks' stacks and I/O counters fetched (`samples_of`), which may take a second.
         if self._judge.note(stepped, time.monotonic()):
-            stall = self._judge.judge(sights_of({name: running[name].probe for name in stepped}))
+            stall = self._judge.judge(samples_of({name: running[name].probe for name in stepped}))
         # An *overdue* stall gets a rank killed, so no stall is overdue without `--restart-on-hang`.
         if stall is not None and not self._restarts_on_hang:
             stall = msgspec.structs.replace(stall, is_overdue=False)

@@ -92,7 +92,7 @@ class PageReader:
             heartbeat_at=beat_ns / 1e9 if beat_ns else None,
             sections=tuple(sections),
             outside_since=_outside_since(sections, last_closed_ns),
-            passed_at=wait_ended_ns / 1e9 if wait_ended_ns else None,
+            wait_ended_at=wait_ended_ns / 1e9 if wait_ended_ns else None,
             observed=_observed(intervals),
             state=state,
             cpu_s=cpu_s,

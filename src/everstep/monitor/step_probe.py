@@ -9,7 +9,7 @@ import os
 import time
 from collections.abc import Mapping
 
-from everstep.core.hangs.stalls import Sight, Stepped
+from everstep.core.hangs.stalls import LastStep, RankSample
 from everstep.monitor import page
 from everstep.monitor.page import STACKS_OFFSET, Words
 from everstep.monitor.processes import TEXT_BYTES_MAX, StackSource, dump_all, process
@@ -50,8 +50,8 @@ class StepProbe:
         for fd in (*self._pipe, self._page_fd):
             os.close(fd)
 
-    def stepped(self) -> Stepped:
-        return Stepped(self._words[page.W_STEPS], self._words[page.W_STEP_AT] / 1e9)
+    def stepped(self) -> LastStep:
+        return LastStep(self._words[page.W_STEPS], self._words[page.W_STEP_AT] / 1e9)
 
     def request_stacks(self) -> None:
         """Request a stack dump. Earlier dumps are discarded, or a long hang would pile them up."""
@@ -65,13 +65,13 @@ class StepProbe:
     def has_answered(self) -> bool:
         return self._words[page.W_STEP_DUMPS] != self._dumps_at_last_request
 
-    def sight(self) -> Sight:
+    def sample(self) -> RankSample:
         """Return the worker's stacks and I/O counter. First `request_stacks`, and wait a while."""
         if self.has_answered:
             stacks = os.pread(self._page_fd, TEXT_BYTES_MAX, STACKS_OFFSET).decode(errors="replace")
         else:
             stacks = self._stacks_by_signal()
-        return Sight(stacks, _io_bytes(self._words[page.W_STEP_PID]))
+        return RankSample(stacks, _io_bytes(self._words[page.W_STEP_PID]))
 
     def _stacks_by_signal(self) -> str:
         """Take the stacks of a worker in which a C call holds the GIL, so that no Python runs."""
@@ -87,14 +87,14 @@ class StepProbe:
         return stacks
 
 
-def sights_of(probes: Mapping[str, StepProbe]) -> dict[str, Sight]:
+def samples_of(probes: Mapping[str, StepProbe]) -> dict[str, RankSample]:
     """Get the stacks and I/O counters of all these workers at once. This may take a second."""
     for probe in probes.values():
         probe.request_stacks()
     deadline = time.monotonic() + THREAD_DUMP_TIMEOUT_S
     while time.monotonic() < deadline and not all(it.has_answered for it in probes.values()):
         time.sleep(POLL_INTERVAL_S)
-    return {name: probe.sight() for name, probe in probes.items()}
+    return {name: probe.sample() for name, probe in probes.items()}
 
 
 def _io_bytes(pid: int) -> int:

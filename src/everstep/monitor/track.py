@@ -9,7 +9,7 @@ intervals of a process are its warm-up, and are not learned from.
 
 from collections.abc import Callable
 
-from everstep.core.hangs.limits import ENOUGH, WARM_UP, Observed, faded
+from everstep.core.hangs.limits import INTERVALS_MIN, WARM_UP, Observed, decayed
 
 # `note` is due again this long after its last call, so that the longest interval can fade.
 WINDOW_NS = 60_000_000_000
@@ -53,15 +53,15 @@ class Track:
         self._count = max(self._count, self._seeded_count + number - WARM_UP)
         self._peak_at = self._peak_at or now
         peak_age_s = (now - self._peak_at) / 1e9
-        self._longest_ns = int(faded(self._peak_ns / 1e9, peak_age_s) * 1e9)
+        self._longest_ns = int(decayed(self._peak_ns / 1e9, peak_age_s) * 1e9)
         if duration_ns >= self._longest_ns:
             self._peak_ns = duration_ns
             self._peak_at = now
             self._longest_ns = duration_ns
         self._publish(self._count, self._longest_ns, True)
-        # The agent learns a timeout once the count reaches ENOUGH. Until then it needs the exact
+        # The agent learns a timeout from INTERVALS_MIN intervals on. Until then it needs the exact
         # count, so every interval must be noted.
-        threshold_ns = self._longest_ns if self._count >= ENOUGH else NO_THRESHOLD
+        threshold_ns = self._longest_ns if self._count >= INTERVALS_MIN else NO_THRESHOLD
         return threshold_ns, now + WINDOW_NS
 
     def seed(self, observed: Observed) -> None:

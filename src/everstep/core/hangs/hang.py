@@ -100,8 +100,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     sections: tuple[Section, ...] = ()
     # When the training thread left its last section. None while it is in one, or has used none.
     outside_since: float | None = None
-    # When the rank last left a section in which it waited for other ranks.
-    passed_at: float | None = None
+    # When the rank last finished waiting for other ranks.
+    wait_ended_at: float | None = None
     # For each kind of activity, its count and its longest recent duration. Limits are learned from
     # these.
     observed: Mapping[str, Observed] = {}
@@ -452,4 +452,4 @@ def _is_blocked_by(waiter: _Rank, blocker: _Rank, clock: Clock) -> bool:
     # Ranks come out of the same wait at only about the same time. So the blocker may have left the
     # previous wait a little after the waiter entered the current one.
     slack_s = clock.limit_s / 2
-    return blocker.view.passed_at is None or blocker.view.passed_at <= since + slack_s
+    return blocker.view.wait_ended_at is None or blocker.view.wait_ended_at <= since + slack_s

@@ -26,7 +26,7 @@ OUTSIDE = "<outside>"
 # caches and the first allocations.
 WARM_UP = 3
 # A limit is learned once one rank has seen this many intervals after its warm-up.
-ENOUGH = 16
+INTERVALS_MIN = 16
 # The half-life of a remembered interval, as a multiple of the interval's length.
 HALF_LIFE_FACTOR = 100.0
 
@@ -127,7 +127,7 @@ class Limits:
         seen = dict(observed)
         # After a restart, the previous process's observations of a key count too, until the new
         # process has seen enough intervals of that key.
-        inherited = [key for key in before if key not in seen or seen[key].count < ENOUGH]
+        inherited = [key for key in before if key not in seen or seen[key].count < INTERVALS_MIN]
         merge(seen, [(key, before[key]) for key in inherited])
         if seen == before:
             return
@@ -136,7 +136,7 @@ class Limits:
             if key not in self._learning:
                 self._learning[key] = LearnedLimit()
             self._learning[key].note(rank, intervals.longest_s)
-            if intervals.count >= ENOUGH:
+            if intervals.count >= INTERVALS_MIN:
                 self._learned[key] = self._learning[key]
 
     def forget(self, rank: Hashable) -> None:
@@ -166,7 +166,7 @@ def merge(into: dict[str, Observed], more: Iterable[tuple[str, Observed]]) -> No
             into[key] = Observed(max(new.count, old.count), max(new.longest_s, old.longest_s))
 
 
-def faded(longest_s: float, after_s: float) -> float:
+def decayed(longest_s: float, after_s: float) -> float:
     """Return the remembered interval `longest_s` after it has decayed for `after_s` seconds."""
     if longest_s <= 0.0:
         return 0.0

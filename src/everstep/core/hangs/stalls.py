@@ -10,8 +10,8 @@ I/O. A rank that hangs does neither.
     no step for OVERDUE_BUSY_S                   it is overdue, however busy the ranks are
 
 The limit is learned as in limits.py: a safety factor times the longest recent pause between steps,
-and at least `floor_s` (10 seconds by default). It counts as learned after WARM_UP + ENOUGH steps.
-Before that it is longer, and the second rule above does not apply.
+and at least `floor_s` (10 seconds by default). For the first WARM_UP + INTERVALS_MIN steps
+the limit is longer, and the second rule above does not apply.
 """
 
 import collections
@@ -20,7 +20,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from everstep.core.hangs.limits import ENOUGH, WARM_UP, faded
+from everstep.core.hangs.limits import INTERVALS_MIN, WARM_UP, decayed
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
 from everstep.core.status.node_news import Stall
 
@@ -48,14 +48,14 @@ class StallPolicy:
     timeout_s: float | None = None
 
 
-class Stepped(NamedTuple):
+class LastStep(NamedTuple):
     """A rank's number of optimizer steps, and the time of the last one."""
 
     steps: int
     at: float
 
 
-class Sight(NamedTuple):
+class RankSample(NamedTuple):
     """A rank's stacks, or "" if it shows none, and how many bytes it has read and written."""
 
     stacks: str
@@ -65,20 +65,20 @@ class Sight(NamedTuple):
 class StallJudge:
     """Detects a stall among one group's ranks on one node. Ranks are identified by name.
 
-    At each poll call `note`. If it returns True, pass each rank's Sight to `judge`.
+    At each poll call `note`. If it returns True, pass each rank's RankSample to `judge`.
     """
 
     def __init__(self, policy: StallPolicy) -> None:
         self._policy = policy
         self._polled_at: float | None = None
-        self._stepped: dict[str, Stepped] = {}
+        self._stepped: dict[str, LastStep] = {}
         self._without_step_s: dict[str, float] = {}
         # The longest pause between steps, and when it ended. Its weight decays from then on.
         self._peak_s = 0.0
         self._peak_at = 0.0
         self._longest_in_warm_up_s = 0.0
         self._limit_s = CAUTION_FACTOR * policy.floor_s
-        self._sights: Mapping[str, Sight] = {}
+        self._samples: Mapping[str, RankSample] = {}
         self._all_idle_s = 0.0
         # The rank of this node that most likely caused the latest stall.
         self.suspect = ""
@@ -92,7 +92,7 @@ class StallJudge:
         timeout_s = self._policy.timeout_s
         return self._limit_s if timeout_s is None else min(self._limit_s, timeout_s)
 
-    def note(self, ranks: Mapping[str, Stepped], now: float) -> bool:
+    def note(self, ranks: Mapping[str, LastStep], now: float) -> bool:
         """Record the step counts of the ranks that have stepped. Return whether to call `judge`."""
         elapsed_s = 0.0 if self._polled_at is None else min(now - self._polled_at, POLL_GAP_MAX_S)
         self._polled_at = now
@@ -112,13 +112,13 @@ class StallJudge:
             self._limit_s = self._learned_limit_s(now)
         # Telling whether ranks are busy takes several polls, so `judge` starts at half the limit.
         if max(without_step_s.values(), default=0.0) < self.limit_s / 2:
-            self._sights = {}
+            self._samples = {}
             self._all_idle_s = 0.0
             return False
         self._all_idle_s = 0.0 if has_stepped else self._all_idle_s + elapsed_s
         return True
 
-    def _learn(self, before: Stepped, after: Stepped) -> None:
+    def _learn(self, before: LastStep, after: LastStep) -> None:
         """Learn from the time between a rank's last step at one poll, and its last at the next.
 
         Several steps may lie in that time, so it is an upper bound for each pause between them.
@@ -126,17 +126,17 @@ class StallJudge:
         pause_s = after.at - before.at
         if before.steps < WARM_UP:
             self._longest_in_warm_up_s = max(self._longest_in_warm_up_s, pause_s)
-        elif pause_s >= faded(self._peak_s, after.at - self._peak_at):
+        elif pause_s >= decayed(self._peak_s, after.at - self._peak_at):
             self._peak_s = pause_s
             self._peak_at = after.at
 
     @property
     def _is_learned(self) -> bool:
-        return self.steps >= WARM_UP + ENOUGH
+        return self.steps >= WARM_UP + INTERVALS_MIN
 
     def _learned_limit_s(self, now: float) -> float:
         policy = self._policy
-        longest_s = faded(self._peak_s, now - self._peak_at)
+        longest_s = decayed(self._peak_s, now - self._peak_at)
         if self._is_learned:
             return max(policy.floor_s, policy.safety_factor * longest_s)
         return max(
@@ -144,12 +144,12 @@ class StallJudge:
             policy.safety_factor * max(longest_s, self._longest_in_warm_up_s),
         )
 
-    def judge(self, sights: Mapping[str, Sight]) -> Stall | None:
+    def judge(self, samples: Mapping[str, RankSample]) -> Stall | None:
         """Record the ranks' current stacks and I/O. Return a Stall if a rank is past the limit."""
-        if any(_was_busy(self._sights.get(name), sight) for name, sight in sights.items()):
+        if any(_was_busy(self._samples.get(name), sample) for name, sample in samples.items()):
             self._all_idle_s = 0.0
-        self._sights = sights
-        late = [name for name in sights if self._without_step_s.get(name, 0.0) >= self.limit_s]
+        self._samples = samples
+        late = [name for name in samples if self._without_step_s.get(name, 0.0) >= self.limit_s]
         if not late:
             return None
         for_s = max(self._without_step_s[name] for name in late)
@@ -158,7 +158,9 @@ class StallJudge:
         # Ranks that wait for each other make their last steps a moment apart. So the report also
         # covers those that are only past half the limit.
         stalled = {
-            name: sights[name] for name in sights if self._without_step_s[name] >= self.limit_s / 2
+            name: samples[name]
+            for name in samples
+            if self._without_step_s[name] >= self.limit_s / 2
         }
         places = _places(stalled)
         likeliest = places[0]
@@ -170,7 +172,7 @@ class StallJudge:
             ranks=len(likeliest.ranks),
             is_busy=is_busy,
             is_overdue=self._is_overdue(for_s),
-            stacks=_main_stacks(sights, first=self.suspect),
+            stacks=_main_stacks(samples, first=self.suspect),
         )
 
     def is_overdue_anywhere(self, stall: Stall) -> bool:
@@ -185,7 +187,7 @@ class StallJudge:
         return is_idle_too_long or for_s >= OVERDUE_BUSY_S
 
 
-def _was_busy(before: Sight | None, after: Sight) -> bool:
+def _was_busy(before: RankSample | None, after: RankSample) -> bool:
     if before is None:
         return False
     if after.io_bytes - before.io_bytes >= BUSY_BYTES:
@@ -208,18 +210,18 @@ class _Place(NamedTuple):
     ranks: list[str]
 
 
-def _places(sights: Mapping[str, Sight]) -> list[_Place]:
+def _places(samples: Mapping[str, RankSample]) -> list[_Place]:
     """Group the ranks by their line. Those that most likely hold the others up come first.
 
     On a GPU a rank waits at whichever line needs a result, so the stacks cannot show that it waits.
     In that case the line with the fewest ranks is the suspect.
     """
     ranks_at: dict[tuple[str, bool], list[str]] = collections.defaultdict(list)
-    for name, sight in sights.items():
-        frames = [(frame.file, frame.line) for frame in main_thread(sight.stacks)]
+    for name, sample in samples.items():
+        frames = [(frame.file, frame.line) for frame in main_thread(sample.stacks)]
         # A script that is installed as a package has no line outside of the libraries.
         line = own_line(frames) or (":".join(frames[0]) if frames else "")
-        ranks_at[line, bool(waits_for_others(sight.stacks))].append(name)
+        ranks_at[line, bool(waits_for_others(sample.stacks))].append(name)
     places = [_Place(line, waits, ranks) for (line, waits), ranks in ranks_at.items()]
     return sorted(places, key=lambda place: (place.waits, len(place.ranks)))
 
@@ -248,13 +250,13 @@ def _listed(names: Sequence[str]) -> str:
     return ", ".join(names[:LISTED_MAX]) + more
 
 
-def _main_stacks(sights: Mapping[str, Sight], first: str) -> str:
+def _main_stacks(samples: Mapping[str, RankSample], first: str) -> str:
     """Return the stack of each rank's main thread. Equal ones are shown once."""
     ranks_with: dict[str, list[str]] = collections.defaultdict(list)
     # False sorts before True, so the rank `first` leads.
-    for name in sorted(sights, key=lambda name: name != first):
+    for name in sorted(samples, key=lambda name: name != first):
         frames = itertools.takewhile(
-            lambda frame: frame.file != _LAUNCHER, main_thread(sights[name].stacks)
+            lambda frame: frame.file != _LAUNCHER, main_thread(samples[name].stacks)
         )
         text = "".join(f'  File "{file}", line {line} in {call}\n' for file, line, call in frames)
         ranks_with[text or "  none: its process is stopped, or waits in the kernel\n"].append(name)
