@@ -160,7 +160,9 @@ class CatchUp:
             )
 
         roles = roles_of(self._comparison)
-        pieces = Pieces(self._state.save(), roles, choose, spare=first_weights.unplaced_tensors)
+        pieces = Pieces(
+            self._state.save(), roles, choose, reusable_regions=first_weights.unplaced_tensors
+        )
         presence.log.info("recovering step=%d from=%s", move.lineage.step, donor.name)
         report = RecoveryReport(quorum_id=move.quorum.id, step=move.lineage.step, transport="http")
         run = self._progress = _Progress(report, began_at, was_exact=False, sweep=None)
@@ -227,9 +229,9 @@ class CatchUp:
         assert run.sweep is not None
         sweep = run.sweep
         if pieces.fetched:
-            # A weight and its optimizer state may depend on each other. So `lasting` leaves out the
+            # A weight and its optimizer state may depend on each other. So leave out the
             # chunks whose counterparts have not arrived in the same step.
-            sweep.fetched.update(map(pieces.name_of, pieces.lasting()))
+            sweep.fetched.update(map(pieces.name_of, pieces.fetched_in_whole_bundles()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
         self._add_to_report(run, pieces)
@@ -254,7 +256,7 @@ class CatchUp:
         own_state = self._state.save()
         roles = roles_of(self._comparison)
         pieces = Pieces(
-            own_state, roles, _choose_unproven(run.proven), must_fit=False, compares=True
+            own_state, roles, _choose_unproven(run.proven), must_fit=False, tracks_changes=True
         )
         fetch = self._read(
             donor_address, loan_key(begun.quorum_id, begun.attempt_id, Moment.VOTE), pieces

@@ -116,7 +116,7 @@ class FirstWeights:
             own_state,
             roles_of(self._comparison),
             lambda it: range(it.chunk_count),
-            spare=self.unplaced_tensors,
+            reusable_regions=self.unplaced_tensors,
         )
         address = donor.addresses[presence.group_rank]
         presence.log.info("fetching the weights from=%s, which trains on", donor.name)

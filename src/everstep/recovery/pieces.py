@@ -150,24 +150,24 @@ class Pieces(Arrival):
         roles: Roles,
         choose: Callable[["Pieces"], Sequence[int]],
         *,
-        spare: Mapping[TensorsOfRegion, torch.Tensor] | None = None,
+        reusable_regions: Mapping[TensorsOfRegion, torch.Tensor] | None = None,
         must_fit: bool = True,
-        compares: bool = False,
+        tracks_changes: bool = False,
     ) -> None:
         """`choose` returns the chunks to fetch, in their order, once the manifest has come.
 
-        - `spare` are the `new_regions()` of an earlier `Pieces`.
+        - `reusable_regions` are the `new_regions()` of an earlier `Pieces`.
         - `must_fit`: if False, a tensor whose shape differs from ours is no error, and gets new
           memory. A group's own cache may have grown since the group entered the quorum.
-        - `compares`: if True, our bytes are compared with the donor's before they are
+        - `tracks_changes`: if True, our bytes are compared with the donor's before they are
           overwritten, to fill `changed` and `repairs`.
         """
         super().__init__(local_state, in_place=True)
-        self._local_by_layout.update(spare or {})
+        self._local_by_layout.update(reusable_regions or {})
         self._roles = roles
         self._choose = choose
         self._must_fit = must_fit
-        self._compares = compares
+        self._tracks_changes = tracks_changes
         self._tensors: list[TensorsOfRegion] = []
         self._receive_buffers: dict[int, torch.Tensor] = {}
         # The names in the donor's state that this member's script has not registered.
@@ -225,7 +225,7 @@ class Pieces(Arrival):
         regions = [region for region, _, _ in self.chunks.pieces(index)]
         parts = self._parts(index)
         buffers = torch.split(buffer, [len(part) for part in parts])
-        if self._compares:
+        if self._tracks_changes:
             for region, part, received in zip(regions, parts, buffers, strict=True):
                 self._compare(region, part.cpu(), received)
         if self._staging is not None:
@@ -285,7 +285,7 @@ class Pieces(Arrival):
         """
         return sorted(filter(self.is_bulk, range(self.chunk_count)), key=self._bundle_of)
 
-    def lasting(self) -> set[int]:
+    def fetched_in_whole_bundles(self) -> set[int]:
         """Return the fetched chunks whose whole bundle has arrived.
 
         A *bundle* is the chunks that hold the same elements of a weight and of its optimizer state.
