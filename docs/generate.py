@@ -202,8 +202,8 @@ def _commands() -> Iterator[str]:
     for name, (command, options) in cli.COMMANDS.items():
         if name in cli.FORMER_COMMANDS:
             continue
-        is_of_a_job = all(option in options for option in cli.OF_A_JOB)
-        own = [it for it in options if not (is_of_a_job and it in cli.OF_A_JOB)]
+        is_of_a_job = all(option in options for option in cli.JOB_OPTIONS)
+        own = [it for it in options if not (is_of_a_job and it in cli.JOB_OPTIONS)]
         positionals = [_written(it) for it in own if not it[0][0].startswith("-")]
         usage = " ".join(["everstep", name, *positionals, *["[JOB OPTIONS]"] * is_of_a_job])
         flags = [f"`{_written(it)}`: {it[1]['help']}" for it in own if it[0][0].startswith("-")]
@@ -211,7 +211,7 @@ def _commands() -> Iterator[str]:
         rows.append((f"`{usage}`", " ".join(_documented(command, name).split()), said))
     yield from _table(("command", "what it does", "options"), rows)
     yield from ("", "### Job options", "")
-    yield from _argparse_options(cli.OF_A_JOB)
+    yield from _argparse_options(cli.JOB_OPTIONS)
     yield from ("", "### everstep lighthouse", "")
     yield from _argparse_options(cli.COMMANDS["lighthouse"][1])
 

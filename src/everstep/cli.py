@@ -10,6 +10,7 @@ import os
 import shutil
 import signal
 import sys
+from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -32,10 +33,12 @@ HEADINGS = {
     "act": ("stop", "restart", "drain", "kill", "nodes", "keep", "new-history", "force-lead"),
 }
 # The help texts of the commands that have their own parser.
-OF_THE_LAUNCHER = {
+LAUNCHER_COMMAND_HELP = {
     "run": "Run a script as torchrun does, and watch it. It takes torchrun's options.",
     "config": "`config show`: print every option of `run`, and where its value is from.",
 }
+
+STDOUT_FD = 1
 
 # The demo and a campaign drop environment variables with these prefixes. Otherwise their processes
 # would become part of the job that this shell belongs to, or of a job on the shell's cluster.
@@ -49,10 +52,8 @@ FOREIGN_PREFIXES = (
     "JOB_COMPLETION_INDEX",
 )
 
-# The parsed command line.
-Said = argparse.Namespace
 # A command returns its exit code. None stands for 0.
-Command = Callable[[Said], int | None]
+Command = Callable[[Namespace], int | None]
 # An option is the flags and the keyword arguments of argparse's `add_argument`.
 Option = tuple[tuple[str, ...], dict[str, Any]]
 
@@ -72,15 +73,15 @@ def main() -> None:
         if arguments[:2] == ["config", "explain"]:
             sys.exit(_explain(arguments[2:]))
         if arguments and arguments[0].endswith(".py"):
-            meant = everstep_command("run", *arguments)
-            raise ConfigError(f"{arguments[0]} is no command: to run a script, say `{meant}`")
-        said = _parser().parse_args(arguments or ["--help"])
-        sys.exit(said.command(said))
+            suggestion = everstep_command("run", *arguments)
+            raise ConfigError(f"{arguments[0]} is no command: to run a script, say `{suggestion}`")
+        args = _parser().parse_args(arguments or ["--help"])
+        sys.exit(args.command(args))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     except BrokenPipeError:
         # A reader such as `| head` has closed the pipe. Python must not flush into it at exit.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT_FD)
         sys.exit(1)
     except EverstepError as error:
         sys.stderr.write(f"everstep: {error}\n")
@@ -129,43 +130,43 @@ def _parser() -> argparse.ArgumentParser:
     commands.add_parser("run")
     config = commands.add_parser("config")
     config.set_defaults(command=lambda _: config.print_help())
-    of_config = config.add_subparsers(metavar="COMMAND")
-    of_config.add_parser(
+    config_commands = config.add_subparsers(metavar="COMMAND")
+    config_commands.add_parser(
         "show", help="Take the arguments of `everstep run`; print each option and its source."
     )
-    of_config.add_parser("explain", help="Say what one option of `everstep run` does.")
+    config_commands.add_parser("explain", help="Say what one option of `everstep run` does.")
     for name, (command, options) in COMMANDS.items():
-        one = commands.add_parser(name, description=command.__doc__)
-        one.set_defaults(command=command)
-        for flags, how in options:
-            one.add_argument(*flags, **how)
+        subparser = commands.add_parser(name, description=command.__doc__)
+        subparser.set_defaults(command=command)
+        for flags, kwargs in options:
+            subparser.add_argument(*flags, **kwargs)
     return parser
 
 
 def _commands_in_groups() -> str:
     about = {name: str(command.__doc__) for name, (command, _) in COMMANDS.items()}
-    about |= OF_THE_LAUNCHER
+    about |= LAUNCHER_COMMAND_HELP
     return "\n\n".join(
         "\n".join([f"{heading}:", *(f"  {name:<13}{about[name]}" for name in names)])
         for heading, names in HEADINGS.items()
     )
 
 
-def option(*flags: str, kind: spelling.Kind[Any] | None = None, **how: Any) -> Option:
+def option(*flags: str, kind: spelling.Kind[Any] | None = None, **kwargs: Any) -> Option:
     """Declare an option for argparse. `kind` parses its value, or raises ConfigError."""
     if kind is not None:
-        how["type"] = lambda text: kind.parse(text, flags[-1])
-    return flags, how
+        kwargs["type"] = lambda text: kind.parse(text, flags[-1])
+    return flags, kwargs
 
 
-def _seconds(flag: str, said: str) -> Option:
-    """Declare a duration with the help `said`. `--join-timeout` is stored as `join_timeout_s`."""
+def _seconds(flag: str, help_text: str) -> Option:
+    """Declare a duration. `--join-timeout` is stored as `join_timeout_s`."""
     return option(
         flag,
         kind=spelling.SECONDS,
         metavar="SECONDS",
-        dest=f"{flag[2:].replace('-', '_')}_s",
-        help=said,
+        dest=f"{flag.removeprefix('--').replace('-', '_')}_s",
+        help=help_text,
     )
 
 
@@ -211,7 +212,7 @@ TLS_CA = option(
     "--tls-ca", type=_path, metavar="PATH", help="The certificate authority of an https lighthouse."
 )
 # The options by which a command finds a job and authenticates to its lighthouse.
-OF_A_JOB = (
+JOB_OPTIONS = (
     LIGHTHOUSE,
     option(
         "--job",
@@ -224,7 +225,7 @@ OF_A_JOB = (
 GROUP = option(
     "group", kind=spelling.NAME, help="The replica group's id, as `everstep status` shows it."
 )
-ANY_GROUP = option(
+OPTIONAL_GROUP = option(
     "group",
     nargs="?",
     kind=spelling.NAME,
@@ -293,27 +294,28 @@ FORCE = option(
     ),
     option("--crash-loop-limit", dest="former_limit", kind=spelling.COUNT, help=argparse.SUPPRESS),
 )
-def lighthouse(said: Said) -> None:
+def lighthouse(args: Namespace) -> None:
     """Run a lighthouse for any number of jobs, until SIGTERM or Ctrl-C."""
     from everstep.lighthouse.app import serve
     from everstep.logs import configure_logging
     from everstep.settings.config import LighthouseSettings, job_token
 
-    given = {name: value for name, value in vars(said).items() if value is not None}
+    given = {name: value for name, value in vars(args).items() if value is not None}
     given["jobs"] = tuple(given.get("jobs", ()))
-    given |= _where_to_listen(said.bind, said.port)
-    # The receiver of notifications comes from `--notify`, or else from an environment variable.
-    # `where` names that source for error messages.
-    where = receiver.VARIABLE if said.notify is None else "--notify"
-    given["notify"] = receiver.receiver(given.get("notify", os.environ.get(where, "")), where)
-    known = {
+    given |= _where_to_listen(args.bind, args.port)
+    if args.notify is None:
+        from_environment = os.environ.get(receiver.VARIABLE, "")
+        given["notify"] = receiver.receiver(from_environment, receiver.VARIABLE)
+    else:
+        given["notify"] = receiver.receiver(args.notify, "--notify")
+    fields = {
         name: value
         for name, value in given.items()
         if name in LighthouseSettings.__dataclass_fields__
     }
-    settings = LighthouseSettings(token=job_token(token_file=said.token_file), **known)
-    configure_logging(said.log_format)
-    if said.former_limit is not None:
+    settings = LighthouseSettings(token=job_token(token_file=args.token_file), **fields)
+    configure_logging(args.log_format)
+    if args.former_limit is not None:
         say_outdated("--crash-loop-limit", NO_CRASH_LOOPS)
     serve(settings, lambda ready: _print_line(f"everstep lighthouse listening on {ready.address}"))
 
@@ -334,72 +336,79 @@ def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
 # ---- commands that change a job
 
 
-def _target(said: Said) -> "LinkTarget":
+def _target(args: Namespace) -> "LinkTarget":
     """Return the lighthouse and the job that the options or the environment name."""
     from everstep.link.subscribe import target
 
     return target(
-        lighthouse=said.lighthouse, job_id=said.job, token_file=said.token_file, tls_ca=said.tls_ca
+        lighthouse=args.lighthouse, job_id=args.job, token_file=args.token_file, tls_ca=args.tls_ca
     )
 
 
-def _names_lighthouse(said: Said) -> bool:
-    return bool(said.lighthouse or spelling.variable(os.environ, "EVERSTEP_LIGHTHOUSE"))
+def _is_lighthouse_given(args: Namespace) -> bool:
+    return bool(args.lighthouse or spelling.variable(os.environ, "EVERSTEP_LIGHTHOUSE"))
 
 
-def _ask(said: Said, request: str, **whom: str) -> None:
+def _has_lighthouse(args: Namespace, job: str | None) -> bool:
+    """Return whether there is a lighthouse to ask: one that is named, or the job's local one."""
+    from everstep.link import local_lighthouses
+
+    return _is_lighthouse_given(args) or bool(local_lighthouses.running(job))
+
+
+def _send_request(args: Namespace, request: str, **query: str) -> None:
     """Send an operator's request to the lighthouse, and print its answer."""
     from everstep.link.operate import ask
 
-    _print_line(ask(_target(said), request, **whom))
+    _print_line(ask(_target(args), request, **query))
 
 
-@command(GROUP, *OF_A_JOB)
-def drain(said: Said) -> None:
+@command(GROUP, *JOB_OPTIONS)
+def drain(args: Namespace) -> None:
     """Let a group leave after its current step, or give up a group that is missing."""
-    _ask(said, "drain", group=said.group)
+    _send_request(args, "drain", group=args.group)
 
 
-@command(GROUP, *OF_A_JOB)
-def admit(_: Said) -> None:
+@command(GROUP, *JOB_OPTIONS)
+def admit(_: Namespace) -> None:
     """Do nothing: a group that is started again may always join."""
     say_outdated("everstep admit", NO_CRASH_LOOPS)
 
 
-@command(*OF_A_JOB)
-def stop(said: Said) -> None:
+@command(*JOB_OPTIONS)
+def stop(args: Namespace) -> None:
     """Stop a job after its current step. A Checkpointer saves first."""
-    _ask(said, "stop")
+    _send_request(args, "stop")
 
 
-@command(ANY_GROUP, FORCE, *OF_A_JOB)
-def restart(said: Said) -> None:
+@command(OPTIONAL_GROUP, FORCE, *JOB_OPTIONS)
+def restart(args: Namespace) -> None:
     """Start a group again that hangs or was given up."""
-    _ask(said, "restart", group=said.group or "", force=str(int(said.force)))
+    _send_request(args, "restart", group=args.group or "", force=str(int(args.force)))
 
 
-@command(ANY_GROUP, FORCE, *OF_A_JOB)
-def kill(said: Said) -> None:
+@command(OPTIONAL_GROUP, FORCE, *JOB_OPTIONS)
+def kill(args: Namespace) -> None:
     """Kill a worker of a group, to see how the job survives that."""
-    _ask(said, "kill", group=said.group or "", force=str(int(said.force)))
+    _send_request(args, "kill", group=args.group or "", force=str(int(args.force)))
 
 
-@command(GROUP, *OF_A_JOB)
-def keep(said: Said) -> None:
+@command(GROUP, *JOB_OPTIONS)
+def keep(args: Namespace) -> None:
     """If a job has two states, keep this group's. The other groups copy it."""
-    _ask(said, "keep", group=said.group)
+    _send_request(args, "keep", group=args.group)
 
 
-@command(*OF_A_JOB)
-def force_lead(said: Said) -> None:
+@command(*JOB_OPTIONS)
+def force_lead(args: Namespace) -> None:
     """Let one node run the lighthouse though most voting nodes are off for good."""
-    _ask(said, "force-lead")
+    _send_request(args, "force-lead")
 
 
-@command(*OF_A_JOB)
-def new_history(said: Said) -> None:
+@command(*JOB_OPTIONS)
+def new_history(args: Namespace) -> None:
     """Discard the state in the groups' memory, so that the job resumes from its checkpoint."""
-    _ask(said, "new-history")
+    _send_request(args, "new-history")
 
 
 @command(
@@ -407,18 +416,18 @@ def new_history(said: Said) -> None:
         "order", nargs="?", kind=spelling.WORD, choices=("admit",), help="Let a node join again."
     ),
     option("node", nargs="?", kind=spelling.NAME, help="Which one, as `everstep nodes` shows it."),
-    *OF_A_JOB,
+    *JOB_OPTIONS,
 )
-def nodes(said: Said) -> None:
+def nodes(args: Namespace) -> None:
     """List a job's excluded nodes, or admit one again."""
     from everstep.link.operate import job_status
 
-    if said.order:
-        if not said.node:
+    if args.order:
+        if not args.node:
             raise ConfigError("which node? `everstep nodes` shows those that are left out")
-        _ask(said, "admit-node", node=said.node)
+        _send_request(args, "admit-node", node=args.node)
         return
-    target = _target(said)
+    target = _target(args)
     excluded = job_status(target)["excluded_nodes"]
     for node, reason in excluded.items():
         _print_line(f"{node}  excluded  ({reason})")
@@ -442,9 +451,9 @@ def nodes(said: Said) -> None:
         help="Start after this cursor. Default: `oldest`.",
     ),
     JSON,
-    *OF_A_JOB,
+    *JOB_OPTIONS,
 )
-def events(said: Said) -> None:
+def events(args: Namespace) -> None:
     """Print a job's events, such as joins, failures and recoveries."""
     import msgspec
 
@@ -453,29 +462,29 @@ def events(said: Said) -> None:
 
     with (
         contextlib.suppress(KeyboardInterrupt),
-        Subscription(_target(said), after=said.after, follow=said.follow) as subscription,
+        Subscription(_target(args), after=args.after, follow=args.follow) as subscription,
     ):
         for event in subscription:
-            _print_line(msgspec.json.encode(event).decode() if said.json else line(event))
+            _print_line(msgspec.json.encode(event).decode() if args.json else line(event))
 
 
-@command(JSON, *OF_A_JOB)
-def status(said: Said) -> None:
+@command(JSON, *JOB_OPTIONS)
+def status(args: Namespace) -> None:
     """Show whether a job is training, and the state of each group."""
     import json
 
-    from everstep.commands import status as shown
+    from everstep.commands import status as status_view
     from everstep.core.status import explanation
     from everstep.link.operate import job_status
 
-    target = _target(said)
+    target = _target(args)
     found = job_status(target)
-    if said.json:
+    if args.json:
         _print_line(json.dumps(found))
         return
     summary = found["summary"]
     width = shutil.get_terminal_size().columns
-    _print_line(f"{shown.in_colour(summary)}\n\n{shown.groups_table(summary, width)}")
+    _print_line(f"{status_view.in_colour(summary)}\n\n{status_view.groups_table(summary, width)}")
     for paragraph in explanation.troubles(summary, option_words(**target.options)):
         _print_line(f"\n{paragraph}")
     _print_line(f"\n{explanation.title(summary)}")
@@ -489,99 +498,97 @@ def status(said: Said) -> None:
 
 
 @command(JSON, LIGHTHOUSE, TOKEN_FILE, TLS_CA)
-def jobs(said: Said) -> None:
+def jobs(args: Namespace) -> None:
     """List the jobs that run or have ended, on this machine or at a lighthouse."""
     import json
 
-    from everstep.commands import status as shown
+    from everstep.commands import status as status_view
     from everstep.link import local_jobs
     from everstep.link.local_lighthouses import LocalLighthouse
     from everstep.link.operate import lighthouse_status
 
-    # These jobs run on this machine, but have not given their status.
-    unread: list[LocalLighthouse] = []
-    if _names_lighthouse(said):
+    jobs_without_status: list[LocalLighthouse] = []
+    if _is_lighthouse_given(args):
         # `_target` reads `said.job`, but this command has no option `--job`.
-        said.job = None
-        summaries = [job["summary"] for job in lighthouse_status(_target(said))["jobs"].values()]
+        args.job = None
+        served_jobs = lighthouse_status(_target(args))["jobs"]
+        summaries = [job["summary"] for job in served_jobs.values()]
     else:
-        summaries, unread = local_jobs.all_jobs(said.token_file)
-    if said.json:
+        summaries, jobs_without_status = local_jobs.all_jobs(args.token_file)
+    if args.json:
         _print_line(json.dumps(summaries))
     elif summaries:
-        _print_line(shown.jobs_table(summaries, shutil.get_terminal_size((200, 24)).columns))
-    elif not unread:
+        _print_line(status_view.jobs_table(summaries, shutil.get_terminal_size((200, 24)).columns))
+    elif not jobs_without_status:
         _print_line("no job runs or has ended here")
-    for here in unread:
+    for local in jobs_without_status:
         sys.stderr.write(
-            f"job {here.job_id} runs at {here.url}, but gave no status. If it has a token of its "
+            f"job {local.job_id} runs at {local.url}, but gave no status. If it has a token of its "
             "own, set EVERSTEP_TOKEN or give --token-file\n"
         )
 
 
-@command(*OF_A_JOB)
-def top(said: Said) -> None:
+@command(*JOB_OPTIONS)
+def top(args: Namespace) -> None:
     """Show a live view of a job, until Ctrl-C."""
-    from everstep.commands import status as shown
+    from everstep.commands import status as status_view
 
-    shown.top(_target(said))
+    status_view.top(_target(args))
 
 
 @command(
     option("group", nargs="?", kind=spelling.NAME, help="Explain only this replica group."),
-    *OF_A_JOB,
+    *JOB_OPTIONS,
 )
-def why(said: Said) -> None:
+def why(args: Namespace) -> None:
     """Explain how a job or one of its groups does, and what to do."""
-    from everstep.commands import status as shown
-    from everstep.link import local_jobs, local_lighthouses
+    from everstep.commands import status as status_view
+    from everstep.link import local_jobs
     from everstep.link.operate import job_status
     from everstep.settings.config import named_job
 
-    job = named_job(said.job)
-    if said.group is None and not (_names_lighthouse(said) or local_lighthouses.running(job)):
-        _print_line(shown.why_of_ended_job(local_jobs.last_ended(job)))
+    job = named_job(args.job)
+    if args.group is None and not _has_lighthouse(args, job):
+        _print_line(status_view.why_of_ended_job(local_jobs.last_ended(job)))
         return
-    target = _target(said)
+    target = _target(args)
     summary = job_status(target)["summary"]
-    if said.group is None:
-        _print_line(shown.why_of_job(summary, target))
+    if args.group is None:
+        _print_line(status_view.why_of_job(summary, target))
     else:
-        _print_line(shown.why(summary, said.group, target))
+        _print_line(status_view.why(summary, args.group, target))
 
 
-@command(option("file", type=_path, help="Where to write it."), *OF_A_JOB)
-def report(said: Said) -> None:
+@command(option("file", type=_path, help="Where to write it."), *JOB_OPTIONS)
+def report(args: Namespace) -> None:
     """Save a job's web page as one HTML file."""
     from everstep.link import local_lighthouses
     from everstep.link.operate import job_report
     from everstep.settings.config import named_job
 
-    job = named_job(said.job)
-    if _names_lighthouse(said) or local_lighthouses.running(job):
-        text = job_report(_target(said))
-    else:
-        text = local_lighthouses.kept_report(job)
+    job = named_job(args.job)
+    is_live = _has_lighthouse(args, job)
+    text = job_report(_target(args)) if is_live else local_lighthouses.kept_report(job)
     try:
-        said.file.write_text(text, encoding="utf-8")
+        args.file.write_text(text, encoding="utf-8")
     except OSError as error:
-        raise ConfigError(f"cannot write {said.file}: {error.strerror}") from error
+        raise ConfigError(f"cannot write {args.file}: {error.strerror}") from error
 
 
 @command(
     option(
         "--operate", action="store_true", help="Print a key that can also drain, admit and stop."
     ),
-    *OF_A_JOB,
+    *JOB_OPTIONS,
 )
-def page(said: Said) -> None:
+def page(args: Namespace) -> None:
     """Print the address of a job's web page, with a key if it needs one."""
     from urllib.parse import quote
 
     from everstep.link.auth import http_key
     from everstep.link.operate import lighthouse_status
 
-    target = _target(said)
+    target = _target(args)
     if addresses.as_page(target.url) is not None:
         # The user may have given a web page's address in place of the lighthouse's. If so, this
         # call raises an error that explains the mistake.
@@ -589,7 +596,7 @@ def page(said: Said) -> None:
     token = target.credentials.token
     key = ""
     if token is not None:
-        key = "#key=" + http_key(token, "operate" if said.operate else "read")
+        key = "#key=" + http_key(token, "operate" if args.operate else "read")
     for url in target.urls:
         _print_line(f"{url}/jobs/{quote(target.credentials.job_id, safe='')}{key}")
 
@@ -604,26 +611,29 @@ def page(said: Said) -> None:
     TOKEN_FILE,
     TLS_CA,
 )
-def doctor(said: Said) -> int:
+def doctor(args: Namespace) -> int:
     """Check this machine, and exit with 1 if a job would fail on it."""
     from everstep.commands.doctor import examine
     from everstep.launcher.node_health import Subject
     from everstep.link.subscribe import target
 
-    named = None
-    if _names_lighthouse(said):
-        named = target(lighthouse=said.lighthouse, token_file=said.token_file, tls_ca=said.tls_ca)
+    lighthouse_target = None
+    if _is_lighthouse_given(args):
+        lighthouse_target = target(
+            lighthouse=args.lighthouse, token_file=args.token_file, tls_ca=args.tls_ca
+        )
     is_fatal = False
-    for found in examine(named):
-        if said.node and (not found.is_fatal or found.subject is Subject.LIGHTHOUSE):
+    for finding in examine(lighthouse_target):
+        is_fault_of_node = finding.is_fatal and finding.subject is not Subject.LIGHTHOUSE
+        if args.node and not is_fault_of_node:
             continue
-        if found.is_fatal:
+        if finding.is_fatal:
             is_fatal = True
-        if not found.remedy:
-            _print_line(f"ok   {found.what}: {found.detail}")
+        if not finding.remedy:
+            _print_line(f"ok   {finding.what}: {finding.detail}")
             continue
-        mark = "BAD" if found.is_fatal else "look"
-        _print_line(f"{mark:<5}{found.what}: {found.detail}\n     -> {found.remedy}")
+        mark = "BAD" if finding.is_fatal else "look"
+        _print_line(f"{mark:<5}{finding.what}: {finding.detail}\n     -> {finding.remedy}")
     return int(is_fatal)
 
 
@@ -637,21 +647,20 @@ def _without_foreign_variables() -> dict[str, str]:
     option("--json", action="store_true", help="Print the result as one line of JSON."),
     option("--seed", kind=spelling.COUNT, help="Fix the moment of the kill. Default: random."),
 )
-def demo(said: Said) -> None:
+def demo(args: Namespace) -> None:
     """Train a small GPT in 3 replica groups here, kill one, and see it come back."""
     import tempfile
 
     environ = _without_foreign_variables()
     # The demo runs on the CPU, since the machine's GPUs might not divide among the groups.
     environ |= {"CUDA_VISIBLE_DEVICES": "", "TORCH_CPP_LOG_LEVEL": "ERROR"}
-    # The demo's workers share the time of the kill through this file.
-    killed_at = os.path.join(tempfile.gettempdir(), f"everstep-demo-{os.getpid()}")
+    kill_time_file = os.path.join(tempfile.gettempdir(), f"everstep-demo-{os.getpid()}")
     command = ["run", "--replica-groups", "3", "--max-restarts", "1"]
-    command += ["-m", "everstep.demo", killed_at]
-    if said.json:
+    command += ["-m", "everstep.demo", kill_time_file]
+    if args.json:
         command.append("--json")
-    if said.seed is not None:
-        command += ["--seed", str(said.seed)]
+    if args.seed is not None:
+        command += ["--seed", str(args.seed)]
     os.execve(sys.executable, [sys.executable, "-m", "everstep.cli", *command], environ)
 
 
@@ -688,33 +697,33 @@ def demo(said: Said) -> None:
         help="The script and its arguments.",
     ),
 )
-def campaign(said: Said) -> int:
+def campaign(args: Namespace) -> int:
     """Put a script through many failures on this machine, and judge the result."""
     import shlex
 
     from everstep.campaign import course, plan
 
-    given = {name: value for name, value in vars(said).items() if value is not None}
+    given = {name: value for name, value in vars(args).items() if value is not None}
     # "command" is not an option. `_parser` has stored this function under that name.
     del given["command"]
-    given["script"] = tuple(said.script)
-    if said.run_options is not None:
-        given["run_options"] = tuple(shlex.split(said.run_options))
+    given["script"] = tuple(args.script)
+    if args.run_options is not None:
+        given["run_options"] = tuple(shlex.split(args.run_options))
     return course.run(plan.Plan(**given), _without_foreign_variables())
 
 
 @command(option("topic", nargs="*", help="The name of a page, or words of a heading."))
-def help_(said: Said) -> None:
+def help_(args: Namespace) -> None:
     """Print a page or a section of the manual, or list the topics."""
     import pydoc
 
     from everstep.manual import pages
 
-    if not said.topic:
+    if not args.topic:
         _print_line(pages.contents())
         return
     width = shutil.get_terminal_size().columns
-    pydoc.pager(pages.look_up(" ".join(said.topic), width) + "\n")
+    pydoc.pager(pages.look_up(" ".join(args.topic), width) + "\n")
 
 
 if __name__ == "__main__":

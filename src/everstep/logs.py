@@ -14,7 +14,7 @@ from typing import Any, Literal
 from everstep.errors import ConfigError
 
 LogFormat = Literal["text", "json"]
-TEXT = "%(asctime)s %(levelname)s %(message)s"
+TEXT_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 
 
 # Before Python 3.11, LoggerAdapter is generic only in the type stubs.
@@ -22,19 +22,22 @@ class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]
     """Puts `[job group/rank - step n]` before every line, and keeps those values for JSON."""
 
     def __init__(
-        self, logger: logging.Logger, where: Callable[[], tuple[str, str, int, int]]
+        self, logger: logging.Logger, get_context: Callable[[], tuple[str, str, int, int]]
     ) -> None:
         """Take a function that returns the job's id, the group, the group rank and the step."""
         super().__init__(logger, {})
-        self._where = where
+        self._get_context = get_context
 
     def process(
         self, msg: object, kwargs: MutableMapping[str, Any]
     ) -> tuple[str, MutableMapping[str, Any]]:
-        job_id, group, rank, step = self._where()
-        about = {"job_id": job_id, "replica_id": group, "group_rank": rank, "step": step}
-        given = kwargs.get("extra") or {}
-        kwargs["extra"] = {"everstep": about | given.get("everstep", {}), "everstep_text": str(msg)}
+        job_id, group, rank, step = self._get_context()
+        context = {"job_id": job_id, "replica_id": group, "group_rank": rank, "step": step}
+        extra = kwargs.get("extra") or {}
+        kwargs["extra"] = {
+            "everstep": context | extra.get("everstep", {}),
+            "everstep_text": str(msg),
+        }
         return f"[{job_id} {group}/{rank} - step {step}] {msg}", kwargs
 
 
@@ -71,7 +74,9 @@ def configure_logging(log_format: LogFormat = "text", level: int | str = logging
     if log_format not in ("text", "json"):
         raise ConfigError(f"log format {log_format!r} is unknown; use text or json")
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonFormatter() if log_format == "json" else logging.Formatter(TEXT))
+    handler.setFormatter(
+        JsonFormatter() if log_format == "json" else logging.Formatter(TEXT_FORMAT)
+    )
     handler.set_name("everstep")
     logger = logging.getLogger("everstep")
     for old in list(logger.handlers):

@@ -186,7 +186,9 @@ def opened(stranger: socket.socket, watched: Watched, job_id: str) -> bytes:
         heard += more
     asked = auth.decode_from_server(heard.partition(b"\r\n\r\n")[2][2:])
     assert isinstance(asked, auth.Challenge)
-    return auth.encode(auth.answer(asked, auth.Credentials(job_id=job_id, token=watched.token)))
+    return auth.encode(
+        auth.make_answer(asked, auth.Credentials(job_id=job_id, token=watched.token))
+    )
 
 
 @rounds(40)

@@ -23,10 +23,10 @@ SEEDS = (
     codec.encode(beat(3)),
     codec.encode(Refused(RefusalCode.BUSY, "later")),
 )
-ASKED = auth.challenge(TOKEN)
+ASKED = auth.make_challenge(TOKEN)
 CREDENTIALS = auth.Credentials(job_id="job", token=TOKEN)
-ANSWERED = auth.answer(ASKED, CREDENTIALS)
-HANDSHAKES = tuple(map(auth.encode, (ASKED, ANSWERED, auth.judge(TOKEN, ASKED, ANSWERED))))
+ANSWERED = auth.make_answer(ASKED, CREDENTIALS)
+HANDSHAKES = tuple(map(auth.encode, (ASKED, ANSWERED, auth.check_answer(TOKEN, ASKED, ANSWERED))))
 
 
 def said_of(decode: Callable[[bytes], MessageT], frame: bytes) -> tuple[str, MessageT | None]:
@@ -66,7 +66,7 @@ def test_no_damaged_answer_gets_past_the_server_and_every_verdict_can_be_read(fu
             answer = auth.decode_from_client(frame)
         except RemoteProtocolError:
             return
-        verdict = auth.judge(TOKEN, ASKED, answer)
+        verdict = auth.check_answer(TOKEN, ASKED, answer)
         assert isinstance(verdict, Refused) or answer == ANSWERED
         assert auth.decode_from_server(auth.encode(verdict)) == verdict
 
@@ -77,7 +77,7 @@ def test_no_damaged_answer_gets_past_the_server_and_every_verdict_can_be_read(fu
 def test_an_open_server_admits_or_refuses_any_answer_and_every_verdict_can_be_read(
     fuzz: Fuzz,
 ) -> None:
-    asked = auth.challenge(None)
+    asked = auth.make_challenge(None)
 
     @given(
         st.builds(
@@ -93,7 +93,7 @@ def test_an_open_server_admits_or_refuses_any_answer_and_every_verdict_can_be_re
         frame = auth.encode(answer)
         if len(frame) > auth.HANDSHAKE_BYTES_MAX:
             return
-        verdict = auth.judge(None, asked, auth.decode_from_client(frame))
+        verdict = auth.check_answer(None, asked, auth.decode_from_client(frame))
         assert auth.decode_from_server(auth.encode(verdict)) == verdict
 
     fuzz(holds)
@@ -106,10 +106,10 @@ def test_no_damaged_verdict_gets_past_the_client(fuzz: Fuzz) -> None:
         try:
             verdict = auth.decode_from_server(frame)
             if isinstance(verdict, auth.Challenge):
-                auth.answer(verdict, CREDENTIALS)
+                auth.make_answer(verdict, CREDENTIALS)
             else:
-                auth.confirm(verdict, ASKED, ANSWERED, CREDENTIALS)
-                assert verdict == auth.judge(TOKEN, ASKED, ANSWERED)
+                auth.check_verdict(verdict, ASKED, ANSWERED, CREDENTIALS)
+                assert verdict == auth.check_answer(TOKEN, ASKED, ANSWERED)
         except (RemoteProtocolError, LighthouseRefused):
             pass
 
@@ -123,8 +123,8 @@ def test_no_bearer_but_the_right_ones_is_admitted(fuzz: Fuzz) -> None:
     @given(spoiled(st.sampled_from(right)))
     def holds(header: bytes) -> None:
         bearer = header.decode("utf-8", "surrogateescape")  # as aiohttp reads a header
-        assert auth.admits(TOKEN, bearer, "operate") == (header in (right[0], right[2]))
-        assert auth.admits(TOKEN, bearer, "read") == (header in right)
+        assert auth.is_authorized(TOKEN, bearer, "operate") == (header in (right[0], right[2]))
+        assert auth.is_authorized(TOKEN, bearer, "read") == (header in right)
 
     fuzz(holds)
 
@@ -147,7 +147,7 @@ def test_a_length_that_is_a_lie_is_a_remote_protocol_error(huge: bytes) -> None:
 
 
 def test_the_refusal_of_the_longest_role_fits_into_a_frame() -> None:
-    asked = auth.challenge(None)
+    asked = auth.make_challenge(None)
     answer = auth.Answer(asked.version, b"n" * auth.NONCE_BYTES, "job", "\x00" * 3900)
-    verdict = auth.judge(None, asked, auth.decode_from_client(auth.encode(answer)))
+    verdict = auth.check_answer(None, asked, auth.decode_from_client(auth.encode(answer)))
     assert auth.decode_from_server(auth.encode(verdict)) == verdict

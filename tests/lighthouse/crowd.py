@@ -115,7 +115,7 @@ def linked(url: str, job_id: str = "job", receive_bytes: int = 0) -> socket.sock
         heard += sock.recv(1 << 12)
     asked = auth.decode_from_server(heard.partition(b"\r\n\r\n")[2][2:])
     assert isinstance(asked, auth.Challenge)
-    answer = auth.encode(auth.answer(asked, auth.Credentials(job_id=job_id)))
+    answer = auth.encode(auth.make_answer(asked, auth.Credentials(job_id=job_id)))
     sock.sendall(framed(answer))
     assert b"accepted" in sock.recv(1 << 12)
     return sock

@@ -74,7 +74,7 @@ def test_damage_at_any_byte_is_in_doubt_and_the_file_is_kept(tmp_path: Path) -> 
         path.write_bytes(damaged)
         journal = Journal(path, "job")
         assert journal.load() is None
-        assert "damaged" in journal.doubt
+        assert "damaged" in journal.why_lost
         journal.write(record(9))
         assert path.with_name("j.damaged").read_bytes() == damaged
         path.with_name("j.damaged").unlink()
@@ -97,7 +97,7 @@ def test_the_times_and_the_mode_of_a_file_raise_no_doubt(tmp_path: Path) -> None
     os.utime(path, (5.0, 5.0))
     journal = Journal(path, "job")
     assert journal.load() == record(1)
-    assert journal.doubt == ""
+    assert journal.why_lost == ""
 
 
 @given(at=st.integers(0, 400), bit=st.integers(0, 7))

@@ -62,7 +62,7 @@ WRITTEN = {
 
 def loaded(path: Path) -> tuple[JournalRecord | None, str]:
     journal = Journal(path, "default")
-    return journal.load(), journal.doubt
+    return journal.load(), journal.why_lost
 
 
 @pytest.mark.parametrize("name", WRITTEN)

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import pytest
 from aiohttp import web
 
-from everstep.lighthouse.listener import listen, look_after
+from everstep.lighthouse.listener import enforce_limits, listen
 from everstep.link import codec
 from everstep.link.server import HANDSHAKES_MAX, SEND_BYTES_MAX
 from tests.lighthouse.crowd import (
@@ -144,7 +144,7 @@ def test_a_connection_without_a_request_half_a_one_or_an_answer_not_taken_is_cut
         return web.Response(body=b"x" * (8 << 20))
 
     async def test() -> None:
-        app = web.Application(middlewares=[look_after])
+        app = web.Application(middlewares=[enforce_limits])
         app.router.add_get("/page", page)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await runner.setup()

@@ -150,7 +150,7 @@ class Server:
     async def _start(self) -> web.AppRunner:
         limit_s = self._handshake_s
         self._server = LinkServer(
-            self.recorder, self._token, handshake_s=limit_s, first_word_s=limit_s
+            self.recorder, self._token, handshake_s=limit_s, first_message_timeout_s=limit_s
         )
         app = web.Application()
         app.router.add_get("/link", self._server.handle)
@@ -298,7 +298,7 @@ async def bare_link(
             asked = auth.decode_from_server(await websocket.receive_bytes())
             assert isinstance(asked, auth.Challenge)
             await websocket.send_bytes(
-                auth.encode(auth.answer(asked, auth.Credentials(job_id=job_id)))
+                auth.encode(auth.make_answer(asked, auth.Credentials(job_id=job_id)))
             )
             assert isinstance(
                 auth.decode_from_server(await websocket.receive_bytes()), auth.Accepted

@@ -60,9 +60,9 @@ def test_a_client_of_the_release_before_or_after_is_served(other: int) -> None:
 def test_a_client_that_is_two_releases_away_waits_and_is_told_both_versions(
     other: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    asked = auth.challenge(None)
+    asked = auth.make_challenge(None)
     credentials = auth.Credentials(job_id="job", version=other)
-    verdict = auth.judge(None, asked, auth.answer(asked, credentials))
+    verdict = auth.check_answer(None, asked, auth.make_answer(asked, credentials))
     assert isinstance(verdict, Refused)
     assert verdict.code is RefusalCode.BAD_VERSION
     assert f"version {PROTOCOL_VERSION}, the client version {other}" in verdict.detail
@@ -83,8 +83,10 @@ def test_a_job_that_the_listener_refuses_is_told_its_reason() -> None:
 
 @pytest.mark.parametrize("job_id", ["", "x" * 129, "two\nlines"])
 def test_a_job_id_that_is_no_name_is_refused(job_id: str) -> None:
-    asked = auth.challenge(None)
-    verdict = auth.judge(None, asked, auth.answer(asked, auth.Credentials(job_id=job_id)))
+    asked = auth.make_challenge(None)
+    verdict = auth.check_answer(
+        None, asked, auth.make_answer(asked, auth.Credentials(job_id=job_id))
+    )
     assert isinstance(verdict, Refused)
     assert verdict.code is RefusalCode.WRONG_JOB
 
@@ -100,25 +102,25 @@ def test_a_client_that_the_server_is_too_busy_for_tries_on() -> None:
 
 def test_an_answer_to_one_challenge_is_no_answer_to_another() -> None:
     credentials = auth.Credentials(job_id="job", token=TOKEN)
-    answer = auth.answer(auth.challenge(TOKEN), credentials)
-    verdict = auth.judge(TOKEN, auth.challenge(TOKEN), answer)
+    answer = auth.make_answer(auth.make_challenge(TOKEN), credentials)
+    verdict = auth.check_answer(TOKEN, auth.make_challenge(TOKEN), answer)
     assert isinstance(verdict, Refused)
     assert verdict.code is RefusalCode.BAD_TOKEN
 
 
 def test_the_clients_own_proof_sent_back_is_no_proof_of_the_server() -> None:
     credentials = auth.Credentials(job_id="job", token=TOKEN)
-    asked = auth.challenge(TOKEN)
-    mine = auth.answer(asked, credentials)
+    asked = auth.make_challenge(TOKEN)
+    mine = auth.make_answer(asked, credentials)
     with pytest.raises(LighthouseRefused, match="could not prove"):
-        auth.confirm(auth.Accepted(mine.mac), asked, mine, credentials)
+        auth.check_verdict(auth.Accepted(mine.mac), asked, mine, credentials)
 
 
 def test_a_proof_holds_for_one_job_only() -> None:
-    asked = auth.challenge(TOKEN)
-    mine = auth.answer(asked, auth.Credentials(job_id="job", token=TOKEN))
+    asked = auth.make_challenge(TOKEN)
+    mine = auth.make_answer(asked, auth.Credentials(job_id="job", token=TOKEN))
     forged = auth.Answer(mine.version, mine.nonce, "another", mine.role, mine.mac)
-    assert isinstance(auth.judge(TOKEN, asked, forged), Refused)
+    assert isinstance(auth.check_answer(TOKEN, asked, forged), Refused)
 
 
 @given(st.lists(st.binary(max_size=9), max_size=4), st.lists(st.binary(max_size=9), max_size=4))

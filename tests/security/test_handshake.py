@@ -134,7 +134,7 @@ def test_a_crowd_of_silent_connections_costs_members_a_moment_and_the_process_64
         began_at = time.monotonic()
         call(guarded.address)
         assert time.monotonic() - began_at < 2.0
-        assert len(guarded.gate.fds()) <= peer_auth.UNPROVEN_MAX + 1
+        assert len(guarded.gate.fds()) <= peer_auth.PENDING_MAX + 1
 
 
 def test_a_crowd_of_members_is_let_in_to_the_last() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.net.peer_auth import UNPROVEN_MAX, Badge, Call, complete
+from everstep.net.peer_auth import PENDING_MAX, Badge, Call, complete
 from tests.support.proc import listening_ports, open_descriptors, resident_bytes
 from tests.train.job import Job, Running, assert_nothing_lost, assert_same_bits
 
@@ -22,7 +22,7 @@ NOISE = (
 )
 PURPOSES = ("store", "votes", "recovery", "replica group")
 MEMORY_GROWTH_MAX = 64 << 20
-DESCRIPTORS_GROWTH_MAX = 4 * UNPROVEN_MAX  # for each kind of port: the script can still open files
+DESCRIPTORS_GROWTH_MAX = 4 * PENDING_MAX  # for each kind of port: the script can still open files
 GOES_ON_WITHIN_S = 10.0
 # on a machine that does other things, too; the strangers need a processor themselves
 SLOWER_MAX = 1.5

@@ -22,8 +22,9 @@ from everstep.settings.config import LIGHTHOUSE_PORT
 # If the limit of open files is below FILES_MIN, a warning recommends FILES_RECOMMENDED.
 FILES_MIN = 4096
 FILES_RECOMMENDED = 1 << 16
-# The timeout of the test that runs a collective.
-COLLECTIVE_S = 90.0
+COLLECTIVE_TIMEOUT_S = 90.0
+# A lighthouse of release 0.2.0 has this protocol version, and accepts no other version.
+LAST_STRICT_VERSION = 4
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 
 
@@ -40,20 +41,20 @@ def examine(target: LinkTarget | None) -> Iterator[Finding]:
         )
         yield port()
     else:
-        yield from _lighthouse(target)
-    yield _name(target)
+        yield from _check_lighthouse(target)
+    yield _check_host_name(target)
     yield shared_memory()
     yield disk()
-    yield _open_files()
-    yield from _gpus()
-    yield _collective()
+    yield _check_open_files()
+    yield from _check_gpus()
+    yield _check_collective()
 
 
-def _lighthouse(target: LinkTarget) -> Iterator[Finding]:
+def _check_lighthouse(target: LinkTarget) -> Iterator[Finding]:
     """Check that the lighthouse answers, and compare its protocol version and clock with ours."""
     began_at = time.monotonic()
     try:
-        theirs = lighthouse_status(target)["protocol_version"]
+        their_version = lighthouse_status(target)["protocol_version"]
     except (LighthouseUnreachable, LighthouseRefused, ConfigError) as error:
         port = urlsplit(target.urls[0]).port
         remedy = f"start `everstep lighthouse` there, or open port {port} to this machine"
@@ -62,18 +63,19 @@ def _lighthouse(target: LinkTarget) -> Iterator[Finding]:
         yield Finding("lighthouse", str(error), remedy, is_fatal=True, subject=Subject.LIGHTHOUSE)
         return
     took_s = time.monotonic() - began_at
-    answers = f"{target.url} answers in {1000 * took_s:.0f} ms"
-    # A lighthouse of release 0.2.0 has protocol version 4, and accepts no other version.
-    is_incompatible = theirs <= 4 or not are_compatible(theirs, PROTOCOL_VERSION)
+    latency_text = f"{target.url} answers in {1000 * took_s:.0f} ms"
+    is_incompatible = their_version <= LAST_STRICT_VERSION or not are_compatible(
+        their_version, PROTOCOL_VERSION
+    )
     if is_incompatible:
         remedy = (
             "install the same release of everstep there and here: "
             f"this one speaks version {PROTOCOL_VERSION}"
         )
-        said = f"{answers}, and speaks version {theirs}"
-        yield Finding("lighthouse", said, remedy, is_fatal=True, subject=Subject.LIGHTHOUSE)
+        description = f"{latency_text}, and speaks version {their_version}"
+        yield Finding("lighthouse", description, remedy, is_fatal=True, subject=Subject.LIGHTHOUSE)
     else:
-        yield Finding("lighthouse", answers)
+        yield Finding("lighthouse", latency_text)
     if (found := clock(target)) is not None:
         yield found
 
@@ -90,19 +92,21 @@ def port(number: int = LIGHTHOUSE_PORT) -> Finding:
     return Finding("port", f"{number} is free for a lighthouse")
 
 
-def _name(target: LinkTarget | None) -> Finding:
+def _check_host_name(target: LinkTarget | None) -> Finding:
     """Check the address that this machine's name resolves to, since Gloo and NCCL listen there."""
     name = socket.gethostname()
     try:
-        # Take the IP address from the first result's socket address.
-        address = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0]
+        *_, socket_address = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0]
+        address = socket_address[0]
     except OSError as error:
         remedy = f"add it to /etc/hosts: an address of this machine, then {name}"
         return Finding("name", f"{name} has no address: {error.strerror}", remedy, is_fatal=True)
-    is_far = target is not None and urlsplit(target.urls[0]).hostname not in LOOPBACK_HOSTS
+    is_lighthouse_remote = (
+        target is not None and urlsplit(target.urls[0]).hostname not in LOOPBACK_HOSTS
+    )
     remedy = ""
     # A remote lighthouse implies peers on other machines, which cannot reach a loopback address.
-    if is_far and str(address).startswith("127."):
+    if is_lighthouse_remote and str(address).startswith("127."):
         remedy = (
             "let /etc/hosts name the address that other machines reach, "
             f"or set GLOO_SOCKET_IFNAME for {name}"
@@ -110,15 +114,16 @@ def _name(target: LinkTarget | None) -> Finding:
     return Finding("name", f"{name} is {address}", remedy)
 
 
-def _open_files() -> Finding:
+def _check_open_files() -> Finding:
     # A negative value is RLIM_INFINITY, which means that there is no limit.
     limit, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = min(hard, FILES_RECOMMENDED) if hard > 0 else FILES_RECOMMENDED
     remedy = f"`ulimit -n {wanted}` before the job: each peer and each data file takes one"
-    return Finding("open files", f"at most {limit}", remedy if 0 < limit < FILES_MIN else "")
+    is_too_low = 0 < limit < FILES_MIN
+    return Finding("open files", f"at most {limit}", remedy if is_too_low else "")
 
 
-def _gpus() -> Iterator[Finding]:
+def _check_gpus() -> Iterator[Finding]:
     if shutil.which("nvidia-smi") is None:
         yield Finding("GPUs", "none")
         return
@@ -129,23 +134,23 @@ def _gpus() -> Iterator[Finding]:
     yield from gpus()
 
 
-def _collective() -> Finding:
+def _check_collective() -> Finding:
     """Run a real collective. It has a process of its own, because it may hang or crash."""
     command = [sys.executable, "-m", "everstep.collectives.self_test"]
     try:
-        ended = subprocess.run(
-            command, capture_output=True, text=True, timeout=COLLECTIVE_S, check=False
+        result = subprocess.run(
+            command, capture_output=True, text=True, timeout=COLLECTIVE_TIMEOUT_S, check=False
         )
     except subprocess.TimeoutExpired:
-        said = f"it does not end within {COLLECTIVE_S:.0f} s"
-        is_well = False
+        description = f"it does not end within {COLLECTIVE_TIMEOUT_S:.0f} s"
+        has_passed = False
     else:
-        is_well = ended.returncode == 0
-        output = ended.stdout if is_well else ended.stderr
+        has_passed = result.returncode == 0
+        output = result.stdout if has_passed else result.stderr
         lines = output.strip().splitlines()
-        said = lines[-1] if lines else "it failed in silence"
+        description = lines[-1] if lines else "it failed in silence"
     remedy = (
         "torch itself fails here: TORCH_DISTRIBUTED_DEBUG=DETAIL, "
         "and NCCL_DEBUG=INFO with GPUs, say more"
     )
-    return Finding("collective", said, "" if is_well else remedy, is_fatal=not is_well)
+    return Finding("collective", description, "" if has_passed else remedy, is_fatal=not has_passed)

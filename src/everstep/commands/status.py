@@ -22,7 +22,7 @@ from everstep.link.operate import job_status
 # The interval at which `everstep top` polls the lighthouse.
 INTERVAL_S = 1.0
 # The error about an unknown group lists at most this many of the job's groups.
-NAMED_MAX = 20
+LISTED_GROUPS_MAX = 20
 COLUMNS = ("group", "host", "state", "for", "step", "restarts", "last failure")
 JOB_COLUMNS = ("job", "started", "state", "step", "goodput", "lost", "script")
 RIGHT_ALIGNED = ("for", "step", "restarts")
@@ -31,9 +31,9 @@ RIGHT_ALIGNED = ("for", "step", "restarts")
 GREEN = "\x1b[32m"
 YELLOW = "\x1b[33m"
 RED = "\x1b[1;31m"
-PLAIN = "\x1b[0m"
-ENTER_OWN_SCREEN = "\x1b[?1049h"
-LEAVE_OWN_SCREEN = "\x1b[?1049l"
+RESET_COLOUR = "\x1b[0m"
+ENTER_ALTERNATE_SCREEN = "\x1b[?1049h"
+LEAVE_ALTERNATE_SCREEN = "\x1b[?1049l"
 TO_TOP_LEFT = "\x1b[H"
 CLEAR_REST_OF_LINE = "\x1b[K"
 CLEAR_REST_OF_SCREEN = "\x1b[J"
@@ -46,12 +46,13 @@ def in_colour(summary: Summary) -> str:
     """Return the headline. On a terminal, its first line has the colour of the job's condition."""
     first, *rest = headline(summary).splitlines()
     ending = summary.get("ending") or {}
+    state = summary["state"]
     colour = YELLOW
-    if summary["state"] in ("stalled", "not training") or ending.get("outcome") == "failed":
+    if state in ("stalled", "not training") or ending.get("outcome") == "failed":
         colour = RED
-    elif summary["state"] in ("training", "running", "finished") and not summary.get("is_degraded"):
+    elif state in ("training", "running", "finished") and not summary.get("is_degraded"):
         colour = GREEN
-    return "\n".join([f"{colour}{first}{PLAIN}" if sys.stdout.isatty() else first, *rest])
+    return "\n".join([f"{colour}{first}{RESET_COLOUR}" if sys.stdout.isatty() else first, *rest])
 
 
 def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> str:
@@ -71,8 +72,8 @@ def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> s
             cell.rjust(cell_width) if column in RIGHT_ALIGNED else cell.ljust(cell_width)
             for column, cell, cell_width in zip(COLUMNS, row, widths, strict=True)
         ]
-        line = _fitted("  ".join(cells).rstrip(), width)
-        lines.append(f"{colour}{line}{PLAIN}" if colour and sys.stdout.isatty() else line)
+        line = _truncate("  ".join(cells).rstrip(), width)
+        lines.append(f"{colour}{line}{RESET_COLOUR}" if colour and sys.stdout.isatty() else line)
     return "\n".join(lines)
 
 
@@ -103,7 +104,10 @@ def why(summary: Summary, name: str, target: LinkTarget) -> str:
     """
     group = next((group for group in summary["groups"] if group["name"] == name), None)
     if group is None:
-        known = ", ".join(group["name"] for group in summary["groups"][:NAMED_MAX]) or "none yet"
+        known = (
+            ", ".join(group["name"] for group in summary["groups"][:LISTED_GROUPS_MAX])
+            or "none yet"
+        )
         raise ConfigError(
             f"no group {name!r} is known in job {summary['job']}; its groups: {known}"
         )
@@ -113,9 +117,10 @@ def why(summary: Summary, name: str, target: LinkTarget) -> str:
 def why_of_job(summary: Summary, target: LinkTarget) -> str:
     """Explain the whole job, with the stacks of the first group that has reported any."""
     stacks = [group["stacks"].rstrip() for group in summary["groups"] if group.get("stacks")]
-    lines = "\n".join(stacks[:1]).splitlines()
+    stack_lines = stacks[0].splitlines() if stacks else []
     text = explanation.of_job(summary, option_words(**target.options))
-    return "\n\n".join(filter(None, (text, "\n".join(map(explanation.one_line, lines)))))
+    stack_text = "\n".join(map(explanation.one_line, stack_lines))
+    return "\n\n".join(paragraph for paragraph in (text, stack_text) if paragraph)
 
 
 def why_of_ended_job(summary: Summary) -> str:
@@ -126,16 +131,16 @@ def why_of_ended_job(summary: Summary) -> str:
 def jobs_table(summaries: Sequence[Summary], width: int) -> str:
     """Return a table with a row for each job, the newest first."""
     rows: list[tuple[str, ...]] = [JOB_COLUMNS]
-    for summary in sorted(summaries, key=lambda it: -(it.get("started_at") or 0)):
+    for summary in sorted(summaries, key=lambda job: job.get("started_at") or 0, reverse=True):
         started_at = summary.get("started_at")
         has_goodput = summary["goodput"] is not None
+        has_steps = summary["step_s_ago"] is not None
         rows.append(
             (
                 summary["job"],
                 day_and_time(started_at) if started_at else "",
                 summary.get("headline") or summary["state"].upper(),
-                # `step_s_ago` is None if no step of the job is known.
-                f"{summary['step']:,}" if summary["step_s_ago"] is not None else "",
+                f"{summary['step']:,}" if has_steps else "",
                 f"{100 * summary['goodput']:.1f}%" if has_goodput else "",
                 explanation.exact_span(summary["lost_s"]) if summary.get("wall_s") else "",
                 summary.get("script", ""),
@@ -143,7 +148,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
         )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
-    return "\n".join(_fitted(explanation.one_line(line), width) for line in lines)
+    return "\n".join(_truncate(explanation.one_line(line), width) for line in lines)
 
 
 def day_and_time(at: float) -> str:
@@ -163,7 +168,7 @@ def top(target: LinkTarget) -> None:
     """
     summary = job_status(target)["summary"]
     note = ""
-    sys.stdout.write(ENTER_OWN_SCREEN)
+    sys.stdout.write(ENTER_ALTERNATE_SCREEN)
     try:
         while True:
             width, height = shutil.get_terminal_size()
@@ -177,7 +182,7 @@ def top(target: LinkTarget) -> None:
             except LighthouseUnreachable as error:
                 note = f"{error}; this is how it was at {clock(summary['at'])}"
     finally:
-        sys.stdout.write(LEAVE_OWN_SCREEN)
+        sys.stdout.write(LEAVE_ALTERNATE_SCREEN)
 
 
 def view(summary: Summary, width: int, height: int, note: str = "") -> list[str]:
@@ -191,13 +196,13 @@ def view(summary: Summary, width: int, height: int, note: str = "") -> list[str]
     # Two blank lines and the names of the columns take three lines.
     rows_max = height - len(head) - 3
     table = groups_table({**summary, "groups": groups}, width, rows_max).splitlines()
-    happened = [f"{clock(incident['at'])} {incident['text']}" for incident in summary["incidents"]]
-    head = [_fitted(line, width) for line in head]
-    happened = [_fitted(line, width) for line in happened]
-    return [*head, "", *table, "", *happened][:height]
+    incidents = [f"{clock(incident['at'])} {incident['text']}" for incident in summary["incidents"]]
+    head = [_truncate(line, width) for line in head]
+    incidents = [_truncate(line, width) for line in incidents]
+    return [*head, "", *table, "", *incidents][:height]
 
 
-def _fitted(line: str, width: int) -> str:
+def _truncate(line: str, width: int) -> str:
     """Return the line, cut between two words if it is wider than `width`."""
     if len(line) <= width:
         return line

@@ -5,12 +5,23 @@ import importlib.machinery
 import sys
 from types import ModuleType
 
-_TO_ENGINE = (
-    *("buckets", "comparison", "evaluation", "group_presence", "header", "inner_parallelism"),
-    *("job_time", "module_buffers", "presence", "recovering", "stepper", "transports", "turns"),
+_FROM_TRAIN_TO_ENGINE = (
+    "buckets",
+    "comparison",
+    "evaluation",
+    "group_presence",
+    "header",
+    "inner_parallelism",
+    "job_time",
+    "module_buffers",
+    "presence",
+    "recovering",
+    "stepper",
+    "transports",
+    "turns",
     "watched",
 )
-_FROM_THE_ROOT = {
+_FROM_ROOT_TO_PACKAGE = {
     "config": "settings",
     "rendezvous_conf": "settings",
     "worker_environment": "settings",
@@ -27,8 +38,11 @@ _FROM_THE_ROOT = {
 # Each former name, and the name of that module today.
 MOVED = {
     "everstep.collectives.step_journal": "everstep.engine.journal",
-    **{f"everstep.train.{name}": f"everstep.engine.{name}" for name in _TO_ENGINE},
-    **{f"everstep.{name}": f"everstep.{to}.{name}" for name, to in _FROM_THE_ROOT.items()},
+    **{f"everstep.train.{name}": f"everstep.engine.{name}" for name in _FROM_TRAIN_TO_ENGINE},
+    **{
+        f"everstep.{name}": f"everstep.{package}.{name}"
+        for name, package in _FROM_ROOT_TO_PACKAGE.items()
+    },
 }
 
 

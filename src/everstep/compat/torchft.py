@@ -43,7 +43,7 @@ NOT_NEEDED = {
 }
 
 
-def _asks_for(setting: str) -> Callable[..., str]:
+def _stand_in(setting: str) -> Callable[..., str]:
     """Return a stand-in for one of torchft's process group or transport classes.
 
     Everstep creates those objects itself. So calling the stand-in just returns the string
@@ -52,10 +52,10 @@ def _asks_for(setting: str) -> Callable[..., str]:
     return lambda *_, **__: setting
 
 
-ProcessGroupGloo = ProcessGroupBabyGloo = _asks_for("gloo")
-ProcessGroupNCCL = ProcessGroupBabyNCCL = _asks_for("nccl")
-HTTPTransport = _asks_for("http")
-PGTransport = _asks_for("process_group")
+ProcessGroupGloo = ProcessGroupBabyGloo = _stand_in("gloo")
+ProcessGroupNCCL = ProcessGroupBabyNCCL = _stand_in("nccl")
+HTTPTransport = _stand_in("http")
+PGTransport = _stand_in("process_group")
 OptimizerWrapper = Optimizer
 PureDistributedDataParallel = DistributedDataParallel
 
@@ -157,11 +157,11 @@ class DistributedSampler(torch_data.DistributedSampler[Any]):
         num_replicas: int | None = None,
         **options: Any,
     ) -> None:
-        ranks = torch.distributed.get_world_size() if num_replicas is None else num_replicas
+        group_size = torch.distributed.get_world_size() if num_replicas is None else num_replicas
         rank = torch.distributed.get_rank() if group_rank is None else group_rank
-        super().__init__(
-            dataset, ranks * num_replica_groups, rank + ranks * replica_rank, **options
-        )
+        world_size = group_size * num_replica_groups
+        global_rank = rank + group_size * replica_rank
+        super().__init__(dataset, world_size, global_rank, **options)
 
 
 class ManagedProcessGroup(MembersGroup):
@@ -184,7 +184,7 @@ class _CountsSteps(everstep.train.diloco.DiLoCo):
         self._engine.start_step()
         self._hooks = [
             self._optimizer.register_step_pre_hook(lambda *_: self.begin_step()),
-            self._optimizer.register_step_post_hook(self._stepped),
+            self._optimizer.register_step_post_hook(self._after_step),
         ]
         return self
 
@@ -192,7 +192,7 @@ class _CountsSteps(everstep.train.diloco.DiLoCo):
         for hook in self._hooks:
             hook.remove()
 
-    def _stepped(self, *_: object) -> None:
+    def _after_step(self, *_: object) -> None:
         self.note_step()
 
 
@@ -228,13 +228,15 @@ class DiLoCo(_CountsSteps):
         _check_options("DiLoCo", not_needed)
         _refuse_quantization(should_quantize)
         outer = outer_optimizer if isinstance(outer_optimizer, list) else [outer_optimizer]
-        if any(it.defaults != outer[0].defaults or len(it.param_groups) > 1 for it in outer):
+        have_same_defaults = all(each.defaults == outer[0].defaults for each in outer)
+        has_several_groups = any(len(each.param_groups) > 1 for each in outer)
+        if not have_same_defaults or has_several_groups:
             raise ConfigError(
                 "Everstep's DiLoCo has one outer optimizer, "
                 "with the same settings for all parameters"
             )
-        is_whole = len(model_fragments) == 1
-        model = model_fragments[0] if is_whole else torch.nn.ModuleList(model_fragments)
+        has_one_fragment = len(model_fragments) == 1
+        model = model_fragments[0] if has_one_fragment else torch.nn.ModuleList(model_fragments)
         super().__init__(
             manager,
             model,
@@ -262,9 +264,11 @@ def _refuse_quantization(is_wanted: bool) -> None:
 
 def _check_options(name: str, options: Mapping[str, object]) -> None:
     """Raise ConfigError for any option that the class `name` cannot ignore."""
-    missing = [option for option in options if option not in NOT_NEEDED[name]]
-    if missing:
-        raise ConfigError(f"Everstep's {name} has nothing like {', '.join(missing)}: leave it out")
+    unsupported = [option for option in options if option not in NOT_NEEDED[name]]
+    if unsupported:
+        raise ConfigError(
+            f"Everstep's {name} has nothing like {', '.join(unsupported)}: leave it out"
+        )
 
 
 def __getattr__(name: str) -> Any:
@@ -281,8 +285,8 @@ def __getattr__(name: str) -> Any:
 
 
 # Scripts also import from torchft's submodules. This one module answers to all of their names.
-_this = sys.modules[__name__]
-_MODULES = (
+_this_module = sys.modules[__name__]
+_SUBMODULES = (
     "collectives",
     "coordination",
     "data",
@@ -297,6 +301,6 @@ _MODULES = (
     "checkpointing.http_transport",
     "checkpointing.pg_transport",
 )
-for _module in _MODULES:
-    sys.modules[f"{__name__}.{_module}"] = _this
-    setattr(_this, _module.rpartition(".")[2], _this)
+for _module in _SUBMODULES:
+    sys.modules[f"{__name__}.{_module}"] = _this_module
+    setattr(_this_module, _module.rpartition(".")[2], _this_module)

@@ -28,20 +28,22 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 import everstep as es
-from everstep.demo.summary import Seen, as_the_lighthouse_saw_it
+from everstep.demo.summary import Measurements, as_the_lighthouse_saw_it
 from everstep.exit_codes import ExitCode
 
 BATCH_SIZE = 8
 LEARNING_RATE = 2e-3
 CONTEXT = 64
 TEXT_BYTES = 2 << 20
+KILLED_GROUP = "2"
+# This group prints the loss and the result.
+REPORTING_GROUP = "0"
 # The kill comes this late so that a spare interpreter has had time to import torch for the restart.
 STEPS_BEFORE_KILL = 120
 # The number of steps that the demo runs after the killed group is back.
 STEPS_TOGETHER = 40
-# The interval, in steps, at which the loss is printed.
-STEPS_A_LINE = 20
-YOUR_OWN = """
+PRINT_EVERY_STEPS = 20
+NEXT_STEPS_HINT = """
 Now your own script, unchanged (`everstep help run` says more):
   everstep run --nproc-per-node 2 train.py"""
 STARTED_AT = time.monotonic()
@@ -55,7 +57,13 @@ class GPT(nn.Module):
         self.embed = nn.Embedding(256, width)
         self.position = nn.Embedding(context, width)
         block = nn.TransformerEncoderLayer(
-            width, 4, 4 * width, dropout=0.0, activation="gelu", batch_first=True, norm_first=True
+            width,
+            nhead=4,
+            dim_feedforward=4 * width,
+            dropout=0.0,
+            activation="gelu",
+            batch_first=True,
+            norm_first=True,
         )
         self.blocks = nn.TransformerEncoder(
             block, layers, nn.LayerNorm(width), enable_nested_tensor=False
@@ -104,7 +112,7 @@ def digest_of(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> int:
     return digest.intdigest() >> 1
 
 
-def say(text: str, stream: TextIO | None = None) -> None:
+def print_line(text: str, stream: TextIO | None = None) -> None:
     stream = stream or sys.stdout
     stream.write(f"{text}\n")
     stream.flush()
@@ -131,13 +139,13 @@ class Training:
             yield self.optimizer.step(), loss.item()
 
 
-class Story:
+class Scenario:
     """Kills group 2 after STEPS_BEFORE_KILL steps, and prints how this group is affected."""
 
-    def __init__(self, group: str, killed_at: Path, seed: int | None, stream: TextIO) -> None:
+    def __init__(self, group: str, kill_time_file: Path, seed: int | None, stream: TextIO) -> None:
         self.group = group
-        self.seen = Seen()
-        self._killed_at = killed_at
+        self.measured = Measurements()
+        self._kill_time_file = kill_time_file
         self._seed = seed
         self._stream = stream
         # These are this group's last committed step, and how many groups took part in it.
@@ -146,43 +154,45 @@ class Story:
         # The demo ends after this step. It is known once the killed group is back.
         self.last_step = sys.maxsize
 
-    def say(self, text: str) -> None:
-        say(text, self._stream)
+    def print_line(self, text: str) -> None:
+        print_line(text, self._stream)
 
-    def note(self, step: int, participants: int) -> None:
+    def on_commit(self, step: int, participants: int) -> None:
         """Record a committed step. A change in `participants` shows that a group left or joined."""
-        before = self._participants
+        participants_before = self._participants
         self._participants = participants
         self._step = step
-        if step == STEPS_BEFORE_KILL and self.group == "2":
+        if step == STEPS_BEFORE_KILL and self.group == KILLED_GROUP:
             # The kill comes at a random moment, so that it may fall into any phase of a step.
             threading.Timer(random.Random(self._seed).uniform(0.0, 0.1), self._die).start()
-        if step <= STEPS_BEFORE_KILL or participants == before:
+        if step <= STEPS_BEFORE_KILL or participants == participants_before:
             return
-        if participants < before:
-            self.seen.survivor_pause_s = self._after_kill_s(time.monotonic())
-            pause_ms = self.seen.survivor_pause_s * 1e3
-            self.say(f"group {self.group} commits step {step} {pause_ms:.0f} ms after the kill")
+        if participants < participants_before:
+            self.measured.survivor_pause_s = self._seconds_since_kill(time.monotonic())
+            pause_ms = self.measured.survivor_pause_s * 1e3
+            self.print_line(
+                f"group {self.group} commits step {step} {pause_ms:.0f} ms after the kill"
+            )
             return
         self.last_step = step + STEPS_TOGETHER
-        if before == 0:
+        if participants_before == 0:
             # This is the first step of this process, so it belongs to the group that was killed.
-            back_s = self._after_kill_s(time.monotonic())
-            self.seen.restart_s = self._after_kill_s(STARTED_AT)
-            self.seen.rejoin_s = back_s - self.seen.restart_s
-            self.say(
+            back_s = self._seconds_since_kill(time.monotonic())
+            self.measured.restart_s = self._seconds_since_kill(STARTED_AT)
+            self.measured.rejoin_s = back_s - self.measured.restart_s
+            self.print_line(
                 f"group {self.group} is back {back_s * 1e3:.0f} ms after the kill, at step {step}"
             )
-            self._killed_at.unlink()
+            self._kill_time_file.unlink()
 
     def _die(self) -> None:
-        self.say(f"SIGKILL to group {self.group} after step {self._step}")
-        self._killed_at.write_text(str(time.monotonic()))
+        self.print_line(f"SIGKILL to group {self.group} after step {self._step}")
+        self._kill_time_file.write_text(str(time.monotonic()))
         os.kill(os.getpid(), signal.SIGKILL)
 
-    def _after_kill_s(self, moment: float) -> float:
+    def _seconds_since_kill(self, moment: float) -> float:
         """Return the seconds from the kill to `moment`, a time on the monotonic clock."""
-        return moment - float(self._killed_at.read_text())
+        return moment - float(self._kill_time_file.read_text())
 
 
 def main() -> None:
@@ -195,17 +205,16 @@ def main() -> None:
     with es.Manager() as manager:
         # A rank's name has the form GROUP/RANK.
         group = manager.rank_name.partition("/")[0]
-        story = Story(
-            group, arguments.killed_at, arguments.seed, sys.stderr if arguments.json else sys.stdout
-        )
-        summary = train(manager, story)
-        if arguments.json and group == "0":
-            say(json.dumps(summary | as_the_lighthouse_saw_it()))
+        stream = sys.stderr if arguments.json else sys.stdout
+        scenario = Scenario(group, arguments.killed_at, arguments.seed, stream)
+        summary = train(manager, scenario)
+        if arguments.json and group == REPORTING_GROUP:
+            print_line(json.dumps(summary | as_the_lighthouse_saw_it()))
         if not summary["replicas_identical"]:
             sys.exit(ExitCode.DO_NOT_RESTART)
 
 
-def train(manager: es.Manager, story: Story) -> dict[str, object]:
+def train(manager: es.Manager, scenario: Scenario) -> dict[str, object]:
     """Train until the killed group has been back for a while, and return a summary of the run."""
     training = Training(manager)
     losses: list[float] = []
@@ -214,16 +223,20 @@ def train(manager: es.Manager, story: Story) -> dict[str, object]:
         # step, which the others commit all the same.
         if result.ran_along or (result.is_left_out and not losses):
             continue
-        # A result is false if its step did not commit.
-        if not result:
-            story.seen.steps_lost += 1
-            story.say(f"group {story.group} has lost step {result.step + 1}: {result.why}")
+        is_committed = bool(result)
+        if not is_committed:
+            scenario.measured.steps_lost += 1
+            scenario.print_line(
+                f"group {scenario.group} has lost step {result.step + 1}: {result.why}"
+            )
             continue
         losses.append(loss)
-        story.note(result.step, result.participants)
-        if story.group == "0" and result.step % STEPS_A_LINE == 1:
-            story.say(f"step {result.step}: loss {loss:.2f}, {result.participants} groups")
-        if result.step == story.last_step:
+        scenario.on_commit(result.step, result.participants)
+        if scenario.group == REPORTING_GROUP and result.step % PRINT_EVERY_STEPS == 1:
+            scenario.print_line(
+                f"step {result.step}: loss {loss:.2f}, {result.participants} groups"
+            )
+        if result.step == scenario.last_step:
             break
     digest = digest_of(training.model, training.optimizer)
     # One reduction yields the smallest digest and the negative of the largest. They add up to 0
@@ -231,15 +244,15 @@ def train(manager: es.Manager, story: Story) -> dict[str, object]:
     extremes = torch.tensor([digest, -digest])
     manager.allreduce(extremes, op="min").wait()
     are_equal = bool(extremes.sum() == 0)
-    if story.group == "0" or not are_equal:
-        same = "hold the same bits" if are_equal else "DIFFER: this is a bug, please report it"
-        story.say(f"After step {story.last_step} all 3 replicas {same}.")
-    if story.group == "0" and are_equal:
-        story.say(YOUR_OWN)
+    if scenario.group == REPORTING_GROUP or not are_equal:
+        verdict = "hold the same bits" if are_equal else "DIFFER: this is a bug, please report it"
+        scenario.print_line(f"After step {scenario.last_step} all 3 replicas {verdict}.")
+    if scenario.group == REPORTING_GROUP and are_equal:
+        scenario.print_line(NEXT_STEPS_HINT)
     return {
         "groups": manager.announced_groups,
-        "steps": story.last_step,
-        **dataclasses.asdict(story.seen.of_all_groups(manager)),
+        "steps": scenario.last_step,
+        **dataclasses.asdict(scenario.measured.of_all_groups(manager)),
         "replicas_identical": are_equal,
         "loss_first": round(losses[0], 4),
         "loss_last": round(losses[-1], 4),

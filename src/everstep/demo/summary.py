@@ -10,7 +10,7 @@ from everstep.link.subscribe import target
 
 
 @dataclasses.dataclass
-class Seen:
+class Measurements:
     """What one group has measured around the kill. A figure that it cannot measure stays 0."""
 
     # The time from the kill to a surviving group's next commit.
@@ -22,12 +22,12 @@ class Seen:
     # The number of steps that this group computed, but that did not commit.
     steps_lost: int = 0
 
-    def of_all_groups(self, manager: es.Manager) -> "Seen":
+    def of_all_groups(self, manager: es.Manager) -> "Measurements":
         """Return each figure's maximum over all groups. All groups call this together."""
         numbers = torch.tensor(dataclasses.astuple(self), dtype=torch.float64)
         manager.allreduce(numbers, op="max").wait()
         pause_s, restart_s, rejoin_s, lost = (round(number, 4) for number in numbers.tolist())
-        return Seen(pause_s, restart_s, rejoin_s, int(lost))
+        return Measurements(pause_s, restart_s, rejoin_s, int(lost))
 
 
 def as_the_lighthouse_saw_it() -> dict[str, object]:

@@ -6,15 +6,19 @@ everstep run --replica-groups 3 --max-restarts 1 -m everstep.demo.worker
 import torch
 
 import everstep as es
-from everstep.demo import STEPS_A_LINE, Training, say
+from everstep.demo import PRINT_EVERY_STEPS, Training, print_line
 
 
 def main() -> None:
     torch.set_num_threads(1)
     with es.Manager() as manager:
         for result, loss in Training(manager).steps():
-            if result and result.step % STEPS_A_LINE == 1 and manager.participating_rank() == 0:
-                say(f"step {result.step}: loss {loss:.2f}, {result.participants} groups")
+            if (
+                result
+                and result.step % PRINT_EVERY_STEPS == 1
+                and manager.participating_rank() == 0
+            ):
+                print_line(f"step {result.step}: loss {loss:.2f}, {result.participants} groups")
 
 
 if __name__ == "__main__":

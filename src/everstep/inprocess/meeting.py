@@ -25,7 +25,7 @@ import msgspec
 from everstep.core.restarts.calls import Calls, FromRank, Over, Send, Terms, ToRank
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame, read_exactly, read_message
-from everstep.net.peer_auth import Badge, Call, Gate, complete, tune
+from everstep.net.peer_auth import Badge, Call, Gate, complete, set_tcp_options
 from everstep.settings.config import GroupSettings, is_loopback, job_token
 from everstep.settings.worker_environment import master_address
 
@@ -123,7 +123,7 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     sock = complete(Call((address, port), badge), deadline)
     sock.setblocking(True)
     # Set TCP_NODELAY, and the options that detect a dead connection.
-    tune(sock)
+    set_tcp_options(sock)
     # On the server's host, other ranks reach this one at the server's address. Elsewhere they use
     # the local address of this connection.
     own_host, *_ = sock.getsockname()
@@ -210,7 +210,7 @@ class _Server:
         rank = _rank_of(connection)
         # A restarted rank may connect before the server has noticed that its old connection died.
         self._disconnect(rank)
-        tune(connection.sock)
+        set_tcp_options(connection.sock)
         self._connections[rank] = connection
         # From now on, the server ends as soon as no rank is connected.
         self._first_rank_deadline = 0.0

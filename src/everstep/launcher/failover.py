@@ -29,7 +29,7 @@ from everstep.launcher.meeting import Failover, Meeting
 from everstep.launcher.settings import JobSettings
 from everstep.lighthouse.failover import FailoverNode, Standing, new_agent_id
 from everstep.link import known_nodes, local_lighthouses
-from everstep.link.client import SAY_AFTER_S
+from everstep.link.client import WARN_AFTER_S
 from everstep.link.known_nodes import KnownNodes
 from everstep.settings.config import is_loopback
 from everstep.settings.host_lists import scheduled_hosts
@@ -147,7 +147,7 @@ class Access:
         listed = (*self._council_address, *_scheduler_addresses(settings))
         others = (*self._council_address, *endpoints, *known.voters, *listed)
         deadline = time.monotonic() + settings.rendezvous.connect_timeout
-        warn_at = time.monotonic() + SAY_AFTER_S
+        warn_at = time.monotonic() + WARN_AFTER_S
         while (address := own_address(settings, port, others)) is None:
             why = "its name is unknown, or no route leads there"
             if time.monotonic() >= deadline:
@@ -262,7 +262,7 @@ def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
             deadline = began_at + settings.rendezvous.connect_timeout
         if time.monotonic() >= deadline:
             raise _unreachable(settings, why)
-        is_warning_due = not standing.council and time.monotonic() >= began_at + SAY_AFTER_S
+        is_warning_due = not standing.council and time.monotonic() >= began_at + WARN_AFTER_S
         # The warning is held back until every known address has been tried.
         if is_warning_due and standing.has_searched and not has_warned:
             has_warned = True

@@ -17,7 +17,7 @@ from everstep.settings.config import LighthouseSettings
 
 # The share of the server's time that may go into building the summaries that alarms are found in.
 # To stay below it, `announce` pauses after each job, but never for longer than ASK_S.
-BUILD_SHARE = 0.01
+CPU_SHARE_MAX = 0.01
 
 log = logging.getLogger("everstep.notify")
 
@@ -39,7 +39,8 @@ async def announce(settings: LighthouseSettings, jobs: Jobs, address: str) -> No
                 except Exception:
                     # Uncaught, the error would silently end the notifications of all jobs.
                     log.exception("--notify has met a bug in job %r", job_id)
-                await asyncio.sleep(min(ASK_S, (loop.time() - began_at) / BUILD_SHARE))
+                took_s = loop.time() - began_at
+                await asyncio.sleep(min(ASK_S, took_s / CPU_SHARE_MAX))
     finally:
         sender.end()
 

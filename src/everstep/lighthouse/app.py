@@ -60,11 +60,11 @@ from everstep.lighthouse.job import make_machine
 from everstep.lighthouse.jobs import Jobs, NewMachine, NotDurable
 from everstep.lighthouse.journal import Journals, StateDir
 from everstep.lighthouse.listener import (
-    connections,
+    enforce_limits,
+    lift_byte_limit,
     listen,
-    look_after,
+    protocol_factory,
     refuse_foreign_pages,
-    trust,
 )
 from everstep.lighthouse.metrics import exposition
 from everstep.lighthouse.same_user import is_of_this_user
@@ -74,8 +74,8 @@ from everstep.link.server import LinkServer
 from everstep.net import fork_guard
 from everstep.settings.config import LighthouseSettings
 
-START_S = 30.0
-STOP_S = 10.0
+START_TIMEOUT_S = 30.0
+STOP_TIMEOUT_S = 10.0
 
 log = logging.getLogger("everstep.lighthouse")
 
@@ -97,7 +97,7 @@ class Lighthouse:
             self._state = StateDir(settings.state_dir)
         self._jobs: Jobs | None = None
         self._server: LinkServer | None = None
-        self._closing = contextlib.AsyncExitStack()
+        self._exit_stack = contextlib.AsyncExitStack()
         self.address = ""  # the host:port to set EVERSTEP_LIGHTHOUSE to
 
     @property
@@ -115,24 +115,24 @@ class Lighthouse:
         return f"{'https' if self._settings.tls_cert else 'http'}://{self.address}"
 
     async def __aenter__(self) -> "Lighthouse":
-        tls = _tls(self._settings)
-        listener = _bound(self._settings)
+        tls = _tls_context(self._settings)
+        listener = _bind_socket(self._settings)
         try:
             host, port = listener.getsockname()[:2]
             self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
             if self._state is not None:
-                self._closing.callback(self._state.close)
+                self._exit_stack.callback(self._state.close)
                 # Lock the directory, or wait until this lighthouse is elected in etcd.
                 await self._state.lead(f"{socket.gethostname()}:{port}")
             await self._serve(listener, tls)
         except BaseException:
             listener.close()
-            await self._closing.aclose()
+            await self._exit_stack.aclose()
             raise
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._closing.aclose()
+        await self._exit_stack.aclose()
 
     @classmethod
     @contextlib.contextmanager
@@ -161,13 +161,13 @@ class Lighthouse:
 
         thread = threading.Thread(target=thread_main, name="everstep-lighthouse", daemon=True)
         thread.start()
-        loop, stop = ready.result(START_S)
+        loop, stop = ready.result(START_TIMEOUT_S)
         try:
             yield lighthouse
         finally:
             with contextlib.suppress(RuntimeError):  # the loop has ended
                 loop.call_soon_threadsafe(stop.set)
-            thread.join(STOP_S)
+            thread.join(STOP_TIMEOUT_S)
 
     @contextlib.asynccontextmanager
     async def behind_door(
@@ -181,28 +181,29 @@ class Lighthouse:
         # Each job has a state machine. A Successor gives up on absent members sooner than the usual
         # one, since a failover most likely means that a node has died.
         new_machine = functools.partial(make_machine, address=self.address, kind=Successor)
-        async with self._closing:
-            yield connections(await self._assemble(state, new_machine, doors))
+        async with self._exit_stack:
+            yield protocol_factory(await self._build_app(state, new_machine, doors))
 
     async def _serve(self, listener: socket.socket, tls: ssl.SSLContext | None) -> None:
-        closing = self._closing
+        exit_stack = self._exit_stack
         # A forked child that kept listening would take this port's connections and answer none.
-        closing.callback(
+        exit_stack.callback(
             fork_guard.guard(lambda: [listener.fileno()] if listener.fileno() >= 0 else [])
         )
         new_machine = functools.partial(make_machine, address=self._address_for_people(listener))
-        # Without failover there are no doors, so pass a function that returns `()`.
-        runner = await self._assemble(self._state, new_machine, doors=tuple)
+        # Without failover there are no doors.
+        runner = await self._build_app(self._state, new_machine, doors=lambda: ())
         if self._settings.notify is not None:
             assert self._jobs is not None
             announcing = announce(self._settings, self._jobs, self._address_for_people(listener))
-            closing.callback(asyncio.create_task(announcing).cancel)
+            exit_stack.callback(asyncio.create_task(announcing).cancel)
         try:
-            closing.callback((await listen(runner, listener, tls)).close)
+            tcp_server = await listen(runner, listener, tls)
+            exit_stack.callback(tcp_server.close)
         except OSError as error:
             raise _cannot_listen(error, self._settings) from error
 
-    async def _assemble(
+    async def _build_app(
         self, state: Journals | None, new_machine: NewMachine, doors: Callable[[], tuple[str, ...]]
     ) -> web.AppRunner:
         """Build the aiohttp app, and register the shutdown of its parts.
@@ -211,29 +212,28 @@ class Lighthouse:
         get no LinkClosed events, and end as abruptly as in a crash.
         """
         token = self._settings.token
-        closing = self._closing
+        exit_stack = self._exit_stack
         jobs = self._jobs = Jobs(self._settings, state, new_machine, doors)
         app = web.Application(
-            middlewares=[look_after, refuse_foreign_pages(has_token=token is not None)]
+            middlewares=[enforce_limits, refuse_foreign_pages(has_token=token is not None)]
         )
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
-        closing.push_async_callback(runner.cleanup)
+        exit_stack.push_async_callback(runner.cleanup)
         self._server = LinkServer(
             jobs,
             token,
             nodes=jobs.rendezvous,
-            # Once a client is authenticated, `trust` lifts the limit on the bytes that it may send.
-            on_proven=trust,
-            may_speak=lambda: state is None or state.leads,
+            on_authenticated=lift_byte_limit,
+            is_leading=lambda: state is None or state.leads,
             doors=doors,
         )
-        closing.callback(self._server.close)
+        exit_stack.callback(self._server.close)
         jobs.attach(self._server)
-        closing.push_async_callback(jobs.close)
+        exit_stack.push_async_callback(jobs.close)
         site = Site(jobs)
-        closing.push_async_callback(site.close)
+        exit_stack.push_async_callback(site.close)
         app.router.add_get("/link", self._server.handle)
-        _Pages(self._settings, jobs, site).add_to(app)
+        _HttpApi(self._settings, jobs, site).add_to(app)
         site.add_to(app)
         await runner.setup()
         return runner
@@ -241,8 +241,8 @@ class Lighthouse:
     def _address_for_people(self, listener: socket.socket) -> str:
         """Return the address to print as `--lighthouse` when a message suggests a command."""
         host, port = listener.getsockname()[:2]
-        is_everywhere = ipaddress.ip_address(host).is_unspecified
-        address = f"{socket.gethostname()}:{port}" if is_everywhere else self.address
+        is_wildcard = ipaddress.ip_address(host).is_unspecified
+        address = f"{socket.gethostname()}:{port}" if is_wildcard else self.address
         return f"https://{address}" if self._settings.tls_cert else address
 
     async def deposed(self) -> str:
@@ -253,7 +253,7 @@ class Lighthouse:
         return await never
 
 
-class _Pages:
+class _HttpApi:
     """Answers all HTTP requests except those for links and for the web page itself."""
 
     def __init__(self, settings: LighthouseSettings, jobs: Jobs, site: Site) -> None:
@@ -281,7 +281,7 @@ class _Pages:
         return web.Response(text="ok\n")
 
     async def _status(self, request: web.Request) -> web.Response:
-        self._check(request, "read")
+        self._require_access(request, "read")
         status = {
             "version": __version__,
             "protocol_version": PROTOCOL_VERSION,
@@ -292,33 +292,33 @@ class _Pages:
         return web.Response(body=msgspec.json.encode(status), content_type="application/json")
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
-        self._check(request, "read")
+        self._require_access(request, "read")
         return await self._jobs.streams.handle(request)
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        self._check(request, "read")
+        self._require_access(request, "read")
         text = exposition(self._jobs.status())
         return web.Response(
             body=text.encode(), headers={"Content-Type": "text/plain; version=0.0.4"}
         )
 
     async def _watch(self, request: web.Request) -> web.StreamResponse:
-        self._check(request, "read")
-        return await self._site.watch(request, may_operate=self._is_admitted(request, "operate"))
+        self._require_access(request, "read")
+        return await self._site.watch(request, may_operate=self._has_access(request, "operate"))
 
     async def _log(self, request: web.Request) -> web.Response:
-        is_now = "now" in request.query
+        wants_live_output = "now" in request.query
         group = request.query.get("group", "")
-        self._check(request, "operate" if is_now else "read")
-        with _errors_told():
-            if is_now:
-                return web.Response(text=await self._jobs.rendezvous.logs(_job(request), group))
+        self._require_access(request, "operate" if wants_live_output else "read")
+        with _errors_as_responses():
+            if wants_live_output:
+                return web.Response(text=await self._jobs.rendezvous.logs(_job_id(request), group))
             # A group's last words are the stack traces of its last failure.
-            return web.Response(text=self._jobs.streams.last_words(_job(request), group))
+            return web.Response(text=self._jobs.streams.last_words(_job_id(request), group))
 
     async def _report(self, request: web.Request) -> web.Response:
-        self._check(request, "read")
-        job = _job(request)
+        self._require_access(request, "read")
+        job = _job_id(request)
         summary = self._jobs.summary(job, None)
         if summary is None:
             raise web.HTTPNotFound(
@@ -328,49 +328,49 @@ class _Pages:
 
     async def _admit_group(self, request: web.Request) -> web.Response:
         """Answer /api/v1/admit, a request of release 0.1.0 that no longer has any effect."""
-        self._check(request, "operate")
+        self._require_access(request, "operate")
         return web.Response(text=f"nothing to do: {NO_CRASH_LOOPS}\n")
 
     async def _operate(self, request: web.Request) -> web.Response:
-        self._check(request, "operate")
+        self._require_access(request, "operate")
         name = request.query.get("group", "") or request.query.get("node", "")
-        with _errors_told():
-            said = await self._jobs.operate(
+        with _errors_as_responses():
+            answer = await self._jobs.operate(
                 request.match_info["request"],
-                _job(request),
+                _job_id(request),
                 name,
                 is_forced=request.query.get("force") == "1",
             )
-        return web.Response(text=said + "\n")
+        return web.Response(text=answer + "\n")
 
     async def _alarms(self, request: web.Request) -> web.Response:
-        self._check(request, "operate")
+        self._require_access(request, "operate")
         try:
             ask = msgspec.json.decode(request.query.get("ask", ""), type=Ask)
         except msgspec.MsgspecError as error:
             raise web.HTTPBadRequest(text=f"`ask` is no request for alarms: {error}\n") from error
-        with _errors_told():
-            answer = self._jobs.alarms(_job(request), ask)
+        with _errors_as_responses():
+            answer = self._jobs.alarms(_job_id(request), ask)
         return web.Response(body=msgspec.json.encode(answer), content_type="application/json")
 
-    def _check(self, request: web.Request, scope: str) -> None:
-        if not self._is_admitted(request, scope):
+    def _require_access(self, request: web.Request, scope: str) -> None:
+        if not self._has_access(request, scope):
             text = "the job token is missing or wrong: send it as Authorization: Bearer <token>\n"
             raise web.HTTPUnauthorized(text=text, headers={"WWW-Authenticate": "Bearer"})
 
-    def _is_admitted(self, request: web.Request, scope: str) -> bool:
+    def _has_access(self, request: web.Request, scope: str) -> bool:
         bearer = request.headers.get("Authorization", "").removeprefix("Bearer ")
-        if auth.admits(self._token, bearer, scope):
+        if auth.is_authorized(self._token, bearer, scope):
             return True
         return scope == "read" and self._own_user_reads and is_of_this_user(request)
 
 
-def _job(request: web.Request) -> str:
+def _job_id(request: web.Request) -> str:
     return request.query.get("job", "default")
 
 
 @contextlib.contextmanager
-def _errors_told() -> Iterator[None]:
+def _errors_as_responses() -> Iterator[None]:
     """Turn the errors of an operator's request into HTTP responses that carry their text."""
     try:
         yield
@@ -395,10 +395,11 @@ def serve(settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]) 
     async def until_signalled() -> None:
         stop = asyncio.Event()
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGINT,) if ignores_sigterm else (signal.SIGTERM, signal.SIGINT):
+        stop_signals = (signal.SIGINT,) if ignores_sigterm else (signal.SIGTERM, signal.SIGINT)
+        for number in stop_signals:
             loop.add_signal_handler(number, stop.set)
         stopped = loop.create_task(stop.wait())
-        serving = loop.create_task(_serve_again_and_again(settings, on_ready))
+        serving = loop.create_task(_serve_whenever_leading(settings, on_ready))
         await asyncio.wait({stopped, serving}, return_when=asyncio.FIRST_COMPLETED)
         for task in (stopped, serving):
             task.cancel()
@@ -411,7 +412,7 @@ def serve(settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]) 
     run_until_complete(until_signalled)
 
 
-async def _serve_again_and_again(
+async def _serve_whenever_leading(
     settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]
 ) -> NoReturn:
     while True:
@@ -436,7 +437,7 @@ def run_until_complete(main: Callable[[], Coroutine[None, None, None]]) -> None:
         loop.close()
 
 
-def _bound(settings: LighthouseSettings) -> socket.socket:
+def _bind_socket(settings: LighthouseSettings) -> socket.socket:
     """Return a socket that is bound, but refuses connections until it listens."""
     family = socket.AF_INET6 if ":" in settings.bind else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM)
@@ -467,12 +468,12 @@ def _cannot_listen(error: OSError, settings: LighthouseSettings) -> CannotListen
     return CannotListen(f"cannot listen on {settings.bind} port {settings.port}: {error.strerror}")
 
 
-def _tls(settings: LighthouseSettings) -> ssl.SSLContext | None:
+def _tls_context(settings: LighthouseSettings) -> ssl.SSLContext | None:
     if settings.tls_cert is None or settings.tls_key is None:
         return None
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
-        pem_files.present(context, settings.tls_cert, settings.tls_key)
+        pem_files.load_certificate(context, settings.tls_cert, settings.tls_key)
     except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
             f"--tls-cert {settings.tls_cert} and --tls-key {settings.tls_key} are no usable pair "

@@ -1,8 +1,7 @@
 """Under failover, stores a job's state by replicating it among the job's nodes with Raft.
 
-The *council* is the job's agents (the nodes' `everstep run`). The *voters* are the agents that run
-Raft (core/failover/). A *record* is the job's stored state, and counts as written once a majority
-of the voters holds it. So a leader that is cut off sends no message that depends on a new record.
+A record of the job counts as written once a majority of the voters (the agents that run Raft, see
+core/failover/) holds it. So a leader that is cut off sends no message that depends on a new record.
 
 A CouncilState lasts for one Raft term of one leader. It is used like a StateDir or an EtcdState,
 which store the records in a directory or in etcd.
@@ -18,7 +17,7 @@ from everstep.core.messages import JournalRecord
 class CouncilState:
     """Stores the job's record while `raft` leads this term. Create it on the council's event loop.
 
-    `propose` adds a record to Raft's log. Call `look` after each event of the council.
+    `propose` adds a record to Raft's log. Call `settle_writes` after each council event.
     """
 
     def __init__(self, raft: Raft, propose: Callable[[JournalRecord], None]) -> None:
@@ -28,7 +27,7 @@ class CouncilState:
         self._loop = asyncio.get_running_loop()
         self._is_closed = False
         # The writes that wait for their commit, by their entries' indexes.
-        self._writes: dict[int, asyncio.Future[None]] = {}
+        self._pending_writes: dict[int, asyncio.Future[None]] = {}
 
     @property
     def leads(self) -> bool:
@@ -36,20 +35,20 @@ class CouncilState:
 
     def journal(self, job_id: str) -> "CouncilJournal":  # noqa: ARG002 - a council has one job
         entry = self._raft.entry
-        doubt = "it was lost with most of the voters" if entry.is_record_lost else ""
-        return CouncilJournal(self, entry.record, doubt)
+        why_lost = "it was lost with most of the voters" if entry.is_record_lost else ""
+        return CouncilJournal(self, entry.record, why_lost)
 
-    def look(self) -> None:
+    def settle_writes(self) -> None:
         """Complete the writes that Raft has committed. If the lead is lost, fail all writes."""
-        for index in list(self._writes):
+        for index in list(self._pending_writes):
             if not self.leads:
-                self._writes.pop(index).set_exception(_deposed())
+                self._pending_writes.pop(index).set_exception(_deposed_error())
             elif index <= self._raft.committed:
-                self._writes.pop(index).set_result(None)
+                self._pending_writes.pop(index).set_result(None)
 
     def close(self) -> None:
         self._is_closed = True
-        self.look()
+        self.settle_writes()
 
     def write(self, record: JournalRecord) -> None:
         """Block until a majority of the voters has the record.
@@ -60,9 +59,9 @@ class CouncilState:
 
     async def _write(self, record: JournalRecord) -> None:
         if not self.leads:
-            raise _deposed()
-        # `entry` is Raft's newest entry, so the record will get the index after it.
-        written = self._writes[self._raft.entry.index + 1] = self._loop.create_future()
+            raise _deposed_error()
+        next_index = self._raft.entry.index + 1
+        written = self._pending_writes[next_index] = self._loop.create_future()
         self._propose(record)
         await written
 
@@ -73,11 +72,11 @@ class CouncilJournal:
     # The advice for the operator if a write fails.
     remedy = "see to the other nodes"
 
-    def __init__(self, state: CouncilState, record: JournalRecord | None, doubt: str) -> None:
+    def __init__(self, state: CouncilState, record: JournalRecord | None, why_lost: str) -> None:
         self._state = state
         self._record = record
-        # If the job's record was lost, this says how. Otherwise it is "".
-        self.doubt = doubt
+        # This is "" unless the job's record was lost.
+        self.why_lost = why_lost
 
     def load(self) -> JournalRecord | None:
         return self._record
@@ -90,5 +89,5 @@ class CouncilJournal:
         return "with the voters"
 
 
-def _deposed() -> OSError:
+def _deposed_error() -> OSError:
     return OSError("this node leads no longer")

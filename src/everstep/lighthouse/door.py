@@ -25,57 +25,58 @@ from typing import Any, cast
 
 from everstep.core.failover.letters import Peer
 from everstep.core.types import host_and_port
-from everstep.lighthouse.listener import BACKLOG, REQUEST_S, Connection
+from everstep.lighthouse.listener import BACKLOG, KEEPALIVE_TIMEOUT_S, Connection
 from everstep.link import letters
-from everstep.net.peer_auth import tune
+from everstep.net.peer_auth import set_tcp_options
 
 FORCE_LEAD_PATH = "/api/v1/force-lead"
 # A relay sends this first. The next door then never relays again, so no loop can form.
 RELAYED = b"RELAYED "
-# How long an HTTP request (HOLD_S) and a link (HOLD_LINK_S) wait for a leader. Both times are long
-# enough for an election.
-HOLD_S = 3.0
-HOLD_LINK_S = 9.0
-RETRY_S = 0.1
+# How long an HTTP request and a link wait for a leader. Both times suffice for an election.
+REQUEST_WAIT_S = 3.0
+LINK_WAIT_S = 9.0
+RETRY_PAUSE_S = 0.1
 # The maximum number of connections that wait to be routed. Beyond it the oldest is cut.
-VISITORS_MAX = 1024
+UNROUTED_MAX = 1024
 # This many bytes are enough to route a connection, and every request has more.
 _HEAD_BYTES = 24
 
-NewProtocol = Callable[[], asyncio.Protocol]
+ProtocolFactory = Callable[[], asyncio.Protocol]
 
 
 @dataclasses.dataclass(frozen=True)
 class Here:
     """The lighthouse runs in this agent, and `serve` makes the protocol for a connection to it."""
 
-    serve: NewProtocol
+    serve: ProtocolFactory
 
 
 class Door:
     """Accepts connections on a listening socket, and routes them. Use it on one event loop."""
 
     def __init__(
-        self, listener: socket.socket, voters: NewProtocol, own_pages: NewProtocol
+        self,
+        listener: socket.socket,
+        election_protocol: ProtocolFactory,
+        agent_http_protocol: ProtocolFactory,
     ) -> None:
         self._listener = listener
-        # These two make the protocol for a connection that stays in this agent: `voters` for the
-        # election traffic, and `own_pages` for the agent's own HTTP handlers.
-        self._voters = voters
-        self._own_pages = own_pages
+        # These two serve the connections that stay in this agent.
+        self._election_protocol = election_protocol
+        self._agent_http_protocol = agent_http_protocol
         self._server: asyncio.Server | None = None
         self._destination: Here | Peer | None = None
         # This is resolved, and replaced, whenever the destination changes.
-        self._changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._destination_changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         # One task for each connection that is not routed yet. The dict is a set, oldest first.
-        self._visitors: dict[asyncio.Task[None], None] = {}
+        self._routing_tasks: dict[asyncio.Task[None], None] = {}
         # Maps the outgoing connection of each relay to the leader that it is connected to.
         self._relays: dict[_RelayEnd, Peer] = {}
 
     async def open(self) -> None:
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
-            lambda: _Visitor(self._admit), sock=self._listener, backlog=BACKLOG
+            lambda: _NewConnection(self._start_routing), sock=self._listener, backlog=BACKLOG
         )
 
     async def close(self) -> None:
@@ -83,11 +84,11 @@ class Door:
             self._server.close()
         for end in list(self._relays):
             end.cut()
-        for task in self._visitors:
+        for task in self._routing_tasks:
             task.cancel()
-        await asyncio.gather(*self._visitors, return_exceptions=True)
+        await asyncio.gather(*self._routing_tasks, return_exceptions=True)
 
-    def lead_to(self, destination: Here | Peer | None) -> None:
+    def set_destination(self, destination: Here | Peer | None) -> None:
         """Set where the lighthouse is. None means that this is not known.
 
         With None, the existing relays stay open. The lighthouse may still be alive, and would evict
@@ -99,94 +100,96 @@ class Door:
         for end, leader in list(self._relays.items()):
             if destination is not None and leader != destination:
                 end.cut()
-        self._changed.set_result(None)
-        self._changed = asyncio.get_running_loop().create_future()
+        self._destination_changed.set_result(None)
+        self._destination_changed = asyncio.get_running_loop().create_future()
 
-    def _admit(self, visitor: "_Visitor") -> None:
-        if len(self._visitors) >= VISITORS_MAX:
-            oldest = next(iter(self._visitors))
-            del self._visitors[oldest]
+    def _start_routing(self, connection: "_NewConnection") -> None:
+        if len(self._routing_tasks) >= UNROUTED_MAX:
+            oldest = next(iter(self._routing_tasks))
+            del self._routing_tasks[oldest]
             oldest.cancel()
-        task = asyncio.get_running_loop().create_task(self._route(visitor))
-        self._visitors[task] = None
+        task = asyncio.get_running_loop().create_task(self._route(connection))
+        self._routing_tasks[task] = None
 
         def forget(_: object) -> None:
-            self._visitors.pop(task, None)
-            visitor.close_unless_passed()
+            self._routing_tasks.pop(task, None)
+            connection.close_unless_passed()
 
         task.add_done_callback(forget)
 
-    async def _route(self, visitor: "_Visitor") -> None:
-        await asyncio.wait({visitor.has_spoken}, timeout=REQUEST_S)
-        if not visitor.has_spoken.done() or visitor.transport.is_closing():
+    async def _route(self, connection: "_NewConnection") -> None:
+        await asyncio.wait({connection.head_received}, timeout=KEEPALIVE_TIMEOUT_S)
+        if not connection.head_received.done() or connection.transport.is_closing():
             return
-        if visitor.head.startswith(letters.REQUEST[:_HEAD_BYTES]):
-            visitor.pass_to(self._voters())
+        if connection.head.startswith(letters.REQUEST[:_HEAD_BYTES]):
+            connection.pass_to(self._election_protocol())
             return
-        is_link = visitor.head.startswith(b"GET /link ")
-        if not visitor.head.startswith(f"POST {FORCE_LEAD_PATH}".encode()[:_HEAD_BYTES]):
+        is_link = connection.head.startswith(b"GET /link ")
+        is_force_lead = connection.head.startswith(f"POST {FORCE_LEAD_PATH}".encode()[:_HEAD_BYTES])
+        if not is_force_lead:
+            timeout_s = LINK_WAIT_S if is_link else REQUEST_WAIT_S
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._lead_on(visitor), HOLD_LINK_S if is_link else HOLD_S)
+                await asyncio.wait_for(self._pass_to_lighthouse(connection), timeout_s)
         # This agent answers `force-lead` itself, and any HTTP request that reached no lighthouse.
-        # A link that reached none is closed when this task ends (see `_admit`).
-        if not visitor.is_passed and not is_link:
-            visitor.pass_to(self._own_pages())
+        # A link that reached none is closed when this task ends (see `_start_routing`).
+        if not connection.is_passed and not is_link:
+            connection.pass_to(self._agent_http_protocol())
 
-    async def _lead_on(self, visitor: "_Visitor") -> None:
+    async def _pass_to_lighthouse(self, connection: "_NewConnection") -> None:
         """Pass the connection to the lighthouse, as soon as there is one that can be reached."""
-        while not visitor.is_passed and not visitor.transport.is_closing():
+        while not connection.is_passed and not connection.transport.is_closing():
             destination = self._destination
             if isinstance(destination, Here):
                 protocol = destination.serve()
                 if isinstance(protocol, Connection):
-                    protocol.is_relayed = visitor.is_relayed
-                visitor.pass_to(protocol)
-            elif destination is None or visitor.is_relayed:
-                await asyncio.wait({self._changed})
+                    protocol.is_relayed = connection.is_relayed
+                connection.pass_to(protocol)
+            elif destination is None or connection.is_relayed:
+                await asyncio.wait({self._destination_changed})
             else:
-                await self._relay(visitor, destination)
+                await self._relay(connection, destination)
 
-    async def _relay(self, visitor: "_Visitor", leader: Peer) -> None:
-        """Try once to connect the visitor with the leader's door."""
-        changed = self._changed
-        far = _RelayEnd(lambda: self._relays.pop(far, None))
+    async def _relay(self, connection: "_NewConnection", leader: Peer) -> None:
+        """Try once to connect the client with the leader's door."""
+        changed = self._destination_changed
+        upstream = _RelayEnd(lambda: self._relays.pop(upstream, None))
         connecting = asyncio.ensure_future(
             asyncio.get_running_loop().create_connection(
-                lambda: far, *host_and_port(leader.address)
+                lambda: upstream, *host_and_port(leader.address)
             )
         )
         try:
             ends: list[asyncio.Future[Any]] = [connecting, changed]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             is_connected = connecting.done() and connecting.exception() is None
-            if is_connected and not changed.done() and not far.transport.is_closing():
-                self._relays[far] = leader
-                far.transport.write(RELAYED)
-                visitor.pass_to(far.make_other_end())
+            if is_connected and not changed.done() and not upstream.transport.is_closing():
+                self._relays[upstream] = leader
+                upstream.transport.write(RELAYED)
+                connection.pass_to(upstream.make_other_end())
                 return
         finally:
             connecting.cancel()
-            if not visitor.is_passed:
-                far.cut()
-        await asyncio.wait({changed}, timeout=RETRY_S)
+            if not connection.is_passed:
+                upstream.cut()
+        await asyncio.wait({changed}, timeout=RETRY_PAUSE_S)
 
 
-class _Visitor(asyncio.Protocol):
+class _NewConnection(asyncio.Protocol):
     """A new connection that is not routed yet. Only its first bytes are read, into `head`."""
 
     transport: asyncio.Transport
 
-    def __init__(self, on_connect: Callable[["_Visitor"], None]) -> None:
+    def __init__(self, on_connect: Callable[["_NewConnection"], None]) -> None:
         self._on_connect = on_connect
         self.head = b""
         self.is_relayed = False
         self.is_passed = False
         # This is resolved when `head` is long enough for routing, or when the connection is lost.
-        self.has_spoken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.head_received: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        tune(transport.get_extra_info("socket"))
+        set_tcp_options(transport.get_extra_info("socket"))
         self._on_connect(self)
 
     def data_received(self, data: bytes) -> None:
@@ -195,13 +198,13 @@ class _Visitor(asyncio.Protocol):
             self.is_relayed = True
             self.head = self.head.removeprefix(RELAYED)
         is_enough = len(self.head) >= _HEAD_BYTES or b"\n" in self.head
-        if is_enough and not self.has_spoken.done():
+        if is_enough and not self.head_received.done():
             self.transport.pause_reading()
-            self.has_spoken.set_result(None)
+            self.head_received.set_result(None)
 
     def connection_lost(self, _: Exception | None) -> None:
-        if not self.has_spoken.done():
-            self.has_spoken.set_result(None)
+        if not self.head_received.done():
+            self.head_received.set_result(None)
 
     def pass_to(self, protocol: asyncio.Protocol) -> None:
         """Hand the connection to another protocol, and replay to it the bytes read so far."""
@@ -226,8 +229,8 @@ class _RelayEnd(asyncio.Protocol):
     def __init__(self, on_lost: Callable[[], object] = lambda: None) -> None:
         self._on_lost = on_lost
         self._other: _RelayEnd | None = None
-        self._is_made = False
-        self._has_ended = False
+        self._has_transport = False
+        self._has_received_eof = False
 
     def make_other_end(self) -> "_RelayEnd":
         self._other = _RelayEnd()
@@ -236,46 +239,47 @@ class _RelayEnd(asyncio.Protocol):
 
     def cut(self) -> None:
         for end in (self, self._other):
-            if end is not None and end._is_made:
+            if end is not None and end._has_transport:
                 end.transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self._is_made = True
-        tune(transport.get_extra_info("socket"))
+        self._has_transport = True
+        set_tcp_options(transport.get_extra_info("socket"))
 
     @property
-    def _onward(self) -> asyncio.Transport | None:
+    def _other_transport(self) -> asyncio.Transport | None:
         """The relay's other connection, or None if that is not open."""
         other = self._other
-        is_open = other is not None and other._is_made and not other.transport.is_closing()
-        return other.transport if other is not None and is_open else None
+        if other is None or not other._has_transport or other.transport.is_closing():
+            return None
+        return other.transport
 
     def data_received(self, data: bytes) -> None:
-        if self._onward is not None:
-            self._onward.write(data)
+        if self._other_transport is not None:
+            self._other_transport.write(data)
 
     def eof_received(self) -> bool:
         """End only this direction. A full close could reset the connection, and lose data.
 
         The result tells asyncio whether to keep this connection open for writing.
         """
-        self._has_ended = True
-        if self._other is None or self._other._has_ended or self._onward is None:
+        self._has_received_eof = True
+        if self._other is None or self._other._has_received_eof or self._other_transport is None:
             return False
         with contextlib.suppress(OSError):
-            self._onward.write_eof()
+            self._other_transport.write_eof()
         return True
 
     def connection_lost(self, _: Exception | None) -> None:
         self._on_lost()
-        if self._onward is not None:
-            self._onward.close()
+        if self._other_transport is not None:
+            self._other_transport.close()
 
     def pause_writing(self) -> None:
-        if self._onward is not None:
-            self._onward.pause_reading()
+        if self._other_transport is not None:
+            self._other_transport.pause_reading()
 
     def resume_writing(self) -> None:
-        if self._onward is not None:
-            self._onward.resume_reading()
+        if self._other_transport is not None:
+            self._other_transport.resume_reading()

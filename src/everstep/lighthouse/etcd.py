@@ -1,7 +1,7 @@
 """Stores the jobs' state in etcd, and elects which of several lighthouses leads.
 
-A *lighthouse* is a server that coordinates jobs. The lighthouse that creates the key PREFIX/leader
-leads, for as long as the key's lease lives. The others stand by.
+The lighthouse that creates the key PREFIX/leader leads while the key's lease lives. The others
+stand by.
 
 A *record* is the stored state of one job. The leader writes each record in a transaction that
 checks the revisions of the leader key and of the record. So a delayed write cannot overwrite a
@@ -43,19 +43,19 @@ from everstep.settings import addresses, spelling
 # etcd grants leases in whole seconds, and none shorter than this. It may take half a second more to
 # notice that one has ended.
 LEASE_S = 2
-RENEW_S = 0.5
-# The interval at which a standby lighthouse polls the leader key.
-LOOK_S = 0.2
+RENEW_INTERVAL_S = 0.5
+# A standby lighthouse polls the leader key.
+POLL_INTERVAL_S = 0.2
 # The timeout of a request to one member of the etcd cluster. After it the next member is asked.
-REQUEST_S = 1.0
-# The number of records read per request. Each may have 1.5 MB, and REQUEST_S must suffice for all.
-RECORDS_A_PAGE = 4
+REQUEST_TIMEOUT_S = 1.0
+# Each record may have 1.5 MB, and REQUEST_TIMEOUT_S must suffice for a whole page.
+RECORDS_PER_PAGE = 4
 # A record's write is tried this many times if its key has another revision than expected.
 TRIES_MAX = 5
-PORT = 2379
+DEFAULT_PORT = 2379
 # etcd's error messages when `auth enable` is on. These errors have no error code of their own.
-WANTS_A_USER = ("user name is empty", "CommonName of client sending a request against gateway")
-NO_USERS = (
+LOGIN_ERRORS = ("user name is empty", "CommonName of client sending a request against gateway")
+NO_LOGIN_ADVICE = (
     "Everstep cannot log in as a user of etcd; use an etcd without `auth enable`, and let it ask "
     "for client certificates (&cert=FILE&key=FILE)"
 )
@@ -77,6 +77,17 @@ class _Reply(NamedTuple):
     certificate: bytes
 
 
+class _StoredRecord(NamedTuple):
+    """The value of a job's key, and the revision in which that was written."""
+
+    value: str
+    revision: str
+
+
+# In etcd's comparisons, a key that does not exist has the revision 0.
+_NO_RECORD = _StoredRecord(value="", revision="0")
+
+
 class Etcd:
     """A client of etcd that asks its members in turn until one answers. Any thread may use it."""
 
@@ -89,10 +100,13 @@ class Etcd:
         options = dict(parse_qsl(query, keep_blank_values=True))
         if "@" in self.where or {"user", "username", "password"} & set(options):
             # The error message leaves the URL out, since it may hold a password.
-            raise ConfigError(f"--state: give etcd://HOST:PORT/PREFIX without a user: {NO_USERS}")
+            raise ConfigError(
+                f"--state: give etcd://HOST:PORT/PREFIX without a user: {NO_LOGIN_ADVICE}"
+            )
         members = [_host_and_port(member) for member in self.where.split(",")]
         self._members = [member for member in members if member is not None]
-        if scheme.lower() != "etcd" or None in members or set(options) - {"ca", "cert", "key"}:
+        unknown_options = set(options) - {"ca", "cert", "key"}
+        if scheme.lower() != "etcd" or None in members or unknown_options:
             raise ConfigError(
                 f"--state {url}: give etcd://HOST:PORT/PREFIX, with a comma between several "
                 "HOST:PORT; where etcd speaks TLS add ?ca=FILE, and &cert=FILE&key=FILE if it "
@@ -112,21 +126,24 @@ class Etcd:
         errors = []
         for member in tuple(self._members):
             try:
-                return self._ask(member, method, body)
+                return self._call_member(member, method, body)
             except OSError as error:  # noqa: PERF203
                 errors.append(error)
                 if self._members[0] == member:
                     # Move this member to the end, so that the next call does not wait for it.
                     self._members = [*self._members[1:], member]
         # Raise WrongSetup only if every member failed that way. Other errors may be temporary.
-        passing = [error for error in errors if not isinstance(error, WrongSetup)]
-        raise (passing or errors)[-1]
+        temporary = [error for error in errors if not isinstance(error, WrongSetup)]
+        raise (temporary or errors)[-1]
 
-    def _ask(self, member: tuple[str, int], method: str, body: dict[str, Any]) -> dict[str, Any]:
-        where = f"{member[0]}:{member[1]}"
+    def _call_member(
+        self, member: tuple[str, int], method: str, body: dict[str, Any]
+    ) -> dict[str, Any]:
+        host, port = member
+        where = f"{host}:{port}"
         reply = self._request(member, "POST", f"/v3/{method}", json.dumps(body))
-        if reply.status != http.client.OK and any(text in reply.text for text in WANTS_A_USER):
-            raise WrongSetup(f"etcd at {where} asks for a user: {NO_USERS}")
+        if reply.status != http.client.OK and any(text in reply.text for text in LOGIN_ERRORS):
+            raise WrongSetup(f"etcd at {where} asks for a user: {NO_LOGIN_ADVICE}")
         try:
             answer: dict[str, Any] = json.loads(reply.text)
         except ValueError as error:
@@ -160,10 +177,10 @@ class Etcd:
 
     def _request(self, member: tuple[str, int], verb: str, path: str, body: str | None) -> _Reply:
         host, port = member
-        connection = http.client.HTTPConnection(host, port, timeout=REQUEST_S)
+        connection = http.client.HTTPConnection(host, port, timeout=REQUEST_TIMEOUT_S)
         if self._tls is not None:
             connection = http.client.HTTPSConnection(
-                host, port, timeout=REQUEST_S, context=self._tls
+                host, port, timeout=REQUEST_TIMEOUT_S, context=self._tls
             )
         try:
             with contextlib.closing(connection):
@@ -187,43 +204,42 @@ class EtcdState:
     def __init__(self, url: str) -> None:
         """Parse `url`, the value of --state. Raises ConfigError if it or a PEM file is invalid."""
         self._etcd = Etcd(url)
-        self._leader = _bytes(f"{self._etcd.prefix}/leader")
-        self._jobs = f"{self._etcd.prefix}/jobs/"
+        self._leader_key = _base64(f"{self._etcd.prefix}/leader")
+        self._jobs_prefix = f"{self._etcd.prefix}/jobs/"
         self._lease = ""
-        # The revision in which this lighthouse created the leader's key.
-        self._elected_at = ""
-        self._leads_until = 0.0
+        # This lighthouse created the leader's key in this revision.
+        self._election_revision = ""
+        self._lease_deadline = 0.0
         # This is set when the state is closed, or when this lighthouse has lost the lead.
-        self._is_over = threading.Event()
-        # For each job, the value of its key and the revision in which that was written.
-        self._records: dict[str, tuple[str, str]] = {}
+        self._stopped = threading.Event()
+        self._records: dict[str, _StoredRecord] = {}
         self._executor = concurrent.futures.ThreadPoolExecutor(1, "everstep-lease")
-        self._keeping: concurrent.futures.Future[str] | None = None
+        self._lease_keeper: concurrent.futures.Future[str] | None = None
 
     @property
     def leads(self) -> bool:
         """This turns False as soon as another lighthouse may lead. Any thread may read it."""
-        return _now() < self._leads_until and not self._is_over.is_set()
+        return _now() < self._lease_deadline and not self._stopped.is_set()
 
     async def lead(self, address: str) -> None:
         """Wait until this lighthouse leads. Raises ConfigError if etcd's setup locks it out.
 
         `address` is this lighthouse's own. The standby lighthouses show it in their logs.
         """
-        await asyncio.wrap_future(self._executor.submit(self._win, address))
-        self._keeping = self._executor.submit(self._keep)
+        await asyncio.wrap_future(self._executor.submit(self._wait_until_elected, address))
+        self._lease_keeper = self._executor.submit(self._keep_lease)
 
     async def deposed(self) -> str:
         """Wait until this lighthouse no longer leads, and return the reason."""
-        assert self._keeping is not None, "lead first"
-        return await asyncio.shield(asyncio.wrap_future(self._keeping))
+        assert self._lease_keeper is not None, "lead first"
+        return await asyncio.shield(asyncio.wrap_future(self._lease_keeper))
 
     def journal(self, job_id: str) -> "EtcdJournal":
         return EtcdJournal(self, job_id)
 
     def close(self) -> None:
         """Give the lease back, so that the next lighthouse leads at once."""
-        self._is_over.set()
+        self._stopped.set()
         self._executor.shutdown()
 
     # ---- records
@@ -233,7 +249,7 @@ class EtcdState:
 
         Raises ConfigError for a record that this release cannot read. Only that job is refused.
         """
-        value, _ = self._records.get(job_id, ("", ""))
+        value = self._records.get(job_id, _NO_RECORD).value
         return _unpacked(value, job_id) if value else None
 
     def write(self, job_id: str, record: JournalRecord) -> None:
@@ -242,44 +258,51 @@ class EtcdState:
         Raises OSError if it is not certain that the record was written. For each job, only one
         thread may call this at a time.
         """
-        key = _bytes(self._jobs + job_id)
+        key = _base64(self._jobs_prefix + job_id)
         value = _packed(record)
-        read_both = [{"request_range": {"key": self._leader}}, {"request_range": {"key": key}}]
+        read_both = [{"request_range": {"key": self._leader_key}}, {"request_range": {"key": key}}]
         for _ in range(TRIES_MAX):
-            # In etcd's comparisons, a key that does not exist has the revision 0.
-            _, revision = self._records.get(job_id, ("", "0"))
-            is_ours = [
-                {"key": self._leader, "target": "CREATE", "create_revision": self._elected_at},
+            revision = self._records.get(job_id, _NO_RECORD).revision
+            conditions = [
+                {
+                    "key": self._leader_key,
+                    "target": "CREATE",
+                    "create_revision": self._election_revision,
+                },
                 {"key": key, "target": "MOD", "mod_revision": revision},
             ]
             put = {"request_put": {"key": key, "value": value}}
             answer = self._etcd.call(
-                "kv/txn", {"compare": is_ours, "success": [put], "failure": read_both}
+                "kv/txn", {"compare": conditions, "success": [put], "failure": read_both}
             )
             if answer.get("succeeded"):
-                self._records[job_id] = value, answer["header"]["revision"]
+                self._records[job_id] = _StoredRecord(value, answer["header"]["revision"])
                 return
-            leader, found = (_only(each["response_range"]) for each in answer["responses"])
-            if leader.get("create_revision") != self._elected_at:
-                self._is_over.set()
+            leader, found = (_single_key(each["response_range"]) for each in answer["responses"])
+            if leader.get("create_revision") != self._election_revision:
+                self._stopped.set()
                 raise OSError("another lighthouse leads")
             # We still lead, so an earlier write of ours was done although its answer never came.
             # Try again on top of that revision.
-            self._records[job_id] = found.get("value", ""), found.get("mod_revision", "0")
-        raise OSError(f"somebody else writes to {self._jobs}{job_id}")
+            self._records[job_id] = _StoredRecord(
+                found.get("value", ""), found.get("mod_revision", "0")
+            )
+        raise OSError(f"somebody else writes to {self._jobs_prefix}{job_id}")
 
     # ---- the lease, on a thread of its own
 
-    def _win(self, address: str) -> None:
+    def _wait_until_elected(self, address: str) -> None:
         """Block until this lighthouse leads and has read the records, or until it is closed."""
-        said = ""
-        while not self._is_over.is_set():
+        last_logged = ""
+        while not self._stopped.is_set():
             try:
-                leader = _only(self._etcd.call("kv/range", {"key": self._leader})).get("value", "")
+                leader = _single_key(self._etcd.call("kv/range", {"key": self._leader_key})).get(
+                    "value", ""
+                )
                 if leader:
                     leader = base64.b64decode(leader).decode(errors="replace")
-                    news = f"the lighthouse at {leader} leads; this one stands by"
-                elif self._take(address):
+                    message = f"the lighthouse at {leader} leads; this one stands by"
+                elif self._try_to_lead(address):
                     self._read_all()
                     return
                 else:
@@ -287,68 +310,78 @@ class EtcdState:
             except WrongSetup as error:
                 raise ConfigError(f"--state: {error}") from error
             except OSError as error:
-                news = f"no answer from etcd at {self._etcd.where}: {error}; it is tried on"
-            if news != said:
-                log.warning("%s", news)
-                said = news
-            self._is_over.wait(LOOK_S)
+                message = f"no answer from etcd at {self._etcd.where}: {error}; it is tried on"
+            if message != last_logged:
+                log.warning("%s", message)
+                last_logged = message
+            self._stopped.wait(POLL_INTERVAL_S)
 
-    def _take(self, address: str) -> bool:
+    def _try_to_lead(self, address: str) -> bool:
         """Try to create the leader's key under a new lease, and return whether that succeeded."""
-        asked_at = _now()
+        requested_at = _now()
         self._lease = self._etcd.call("lease/grant", {"TTL": str(LEASE_S)})["ID"]
-        is_free = {"key": self._leader, "target": "CREATE", "create_revision": "0"}
-        put = {"request_put": {"key": self._leader, "value": _bytes(address), "lease": self._lease}}
+        is_free = {"key": self._leader_key, "target": "CREATE", "create_revision": "0"}
+        put = {
+            "request_put": {
+                "key": self._leader_key,
+                "value": _base64(address),
+                "lease": self._lease,
+            }
+        }
         answer = self._etcd.call("kv/txn", {"compare": [is_free], "success": [put]})
         if not answer.get("succeeded"):
             return False  # the lease ends by itself
-        self._elected_at = answer["header"]["revision"]
+        self._election_revision = answer["header"]["revision"]
         # Count from before the request, so that the lease expires locally no later than in etcd.
-        self._leads_until = asked_at + LEASE_S
+        self._lease_deadline = requested_at + LEASE_S
         return True
 
     def _read_all(self) -> None:
-        """Read the records of all jobs in batches, and renew the lease after each batch.
+        """Read the records of all jobs in pages, and renew the lease after each page.
 
         Raises OSError if a request fails.
         """
         self._records.clear()
-        key = self._jobs
+        key = self._jobs_prefix
         # This is the first key that sorts after all keys with the jobs' prefix.
-        end = self._jobs[:-1] + chr(ord("/") + 1)
+        end = self._jobs_prefix[:-1] + chr(ord("/") + 1)
         while True:
-            asked = {"key": _bytes(key), "range_end": _bytes(end), "limit": str(RECORDS_A_PAGE)}
-            answer = self._etcd.call("kv/range", asked)
+            page_request = {
+                "key": _base64(key),
+                "range_end": _base64(end),
+                "limit": str(RECORDS_PER_PAGE),
+            }
+            answer = self._etcd.call("kv/range", page_request)
             for found in answer.get("kvs", []):
                 key = base64.b64decode(found["key"]).decode()
-                job_id = key.removeprefix(self._jobs)
-                self._records[job_id] = found["value"], found["mod_revision"]
+                job_id = key.removeprefix(self._jobs_prefix)
+                self._records[job_id] = _StoredRecord(found["value"], found["mod_revision"])
             self._renew()
             if not answer.get("more"):
                 return
-            # The next batch begins right after the last key of this one.
+            # The next page begins right after the last key of this one.
             key += "\0"
 
     def _renew(self) -> None:
         """Renew the lease. Raises OSError if that fails, and then the lease may have expired."""
-        asked_at = _now()
+        requested_at = _now()
         answer = self._etcd.call("lease/keepalive", {"ID": self._lease})
         if not self.leads or int(answer.get("result", {}).get("TTL", "0")) <= 0:
             # The lead also ends if the lease was renewed but the answer came too late, since
             # messages may have been dropped while `leads` was False.
-            self._is_over.set()
+            self._stopped.set()
             raise OSError("its lease was over")
-        self._leads_until = asked_at + LEASE_S
+        self._lease_deadline = requested_at + LEASE_S
 
-    def _keep(self) -> str:
+    def _keep_lease(self) -> str:
         """Renew the lease until it is lost or given back, and return the reason."""
         why = "its lease is over"
-        while self.leads and not self._is_over.wait(RENEW_S):
+        while self.leads and not self._stopped.wait(RENEW_INTERVAL_S):
             try:
                 self._renew()
             except OSError as error:  # noqa: PERF203
                 why = str(error)
-        self._is_over.set()
+        self._stopped.set()
         # A lease that cannot be revoked ends by itself.
         with contextlib.suppress(OSError):
             self._etcd.call("lease/revoke", {"ID": self._lease})
@@ -358,7 +391,7 @@ class EtcdState:
 class EtcdJournal:
     """One job's journal in etcd. It is used like a `journal.Journal`."""
 
-    doubt = ""
+    why_lost = ""
     remedy = "see to etcd"
 
     def __init__(self, state: EtcdState, job_id: str) -> None:
@@ -377,7 +410,9 @@ class EtcdJournal:
 
 
 def _packed(record: JournalRecord) -> str:
-    return base64.b64encode(zlib.compress(FORMAT + encode_record(record), 1)).decode()
+    return base64.b64encode(
+        zlib.compress(FORMAT + encode_record(record), zlib.Z_BEST_SPEED)
+    ).decode()
 
 
 def _unpacked(value: str, job_id: str) -> JournalRecord:
@@ -395,13 +430,13 @@ def _unpacked(value: str, job_id: str) -> JournalRecord:
         raise ConfigError(f"{record} cannot be read ({error}); {or_delete}") from error
 
 
-def _only(found: dict[str, Any]) -> dict[str, Any]:
+def _single_key(found: dict[str, Any]) -> dict[str, Any]:
     """Return the single key that a range request has found, or {} if it found none."""
     kvs: list[dict[str, Any]] = found.get("kvs", [])
     return kvs[0] if kvs else {}
 
 
-def _bytes(text: str) -> str:
+def _base64(text: str) -> str:
     """Encode text as the gateway expects keys and values: in base64."""
     return base64.b64encode(text.encode()).decode()
 
@@ -411,14 +446,14 @@ def _host_and_port(text: str) -> tuple[str, int] | None:
         host, port = addresses.address(text)
     except ValueError:
         return None
-    return host.lower(), port or PORT
+    return host.lower(), port or DEFAULT_PORT
 
 
 def _tls(options: dict[str, str]) -> ssl.SSLContext:
     try:
         context = pem_files.trusting(options.get("ca"))
         if "cert" in options:
-            pem_files.present(context, options["cert"], options.get("key"))
+            pem_files.load_certificate(context, options["cert"], options.get("key"))
     except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
             f"--state: {', '.join(options.values())} are no usable PEM files: {error}"

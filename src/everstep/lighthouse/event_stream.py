@@ -26,11 +26,10 @@ from everstep.core.status.events import EventLog, JobEvent
 from everstep.core.status.summary import summary
 
 READERS_MAX = 1000
-# At most this many events are sent in one write.
-BATCH = 256
+EVENTS_PER_WRITE_MAX = 256
 KEEPALIVE_S = 10.0
 # A reader that reads no data for this long is disconnected.
-WRITE_S = 30.0
+WRITE_TIMEOUT_S = 30.0
 
 Snapshot = Callable[[str], "dict[str, object] | None"]
 
@@ -43,7 +42,7 @@ class Feed:
         # Each group's state, timeline and failures, as derived from the events.
         self.chronicle = Chronicle()
         self.readers = 0
-        self._news: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._next_change: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def append(self, event: JobEvent) -> None:
         assert self.log is not None
@@ -52,13 +51,13 @@ class Feed:
 
     async def changed(self, timeout_s: float) -> bool:
         """Wait until `wake` is called, or return False after `timeout_s`."""
-        done, _ = await asyncio.wait({self._news}, timeout=timeout_s)
+        done, _ = await asyncio.wait({self._next_change}, timeout=timeout_s)
         return bool(done)
 
     def wake(self) -> None:
-        news = self._news
-        self._news = asyncio.get_running_loop().create_future()
-        news.set_result(None)
+        change = self._next_change
+        self._next_change = asyncio.get_running_loop().create_future()
+        change.set_result(None)
 
 
 class EventStreams:
@@ -156,11 +155,8 @@ class EventStreams:
         finally:
             self._readers -= 1
             feed.readers -= 1
-            if (
-                not feed.readers
-                and self._feeds.get(job_id) is feed
-                and self._snapshot(job_id) is None
-            ):
+            was_last_reader = not feed.readers and self._feeds.get(job_id) is feed
+            if was_last_reader and self._snapshot(job_id) is None:
                 del self._feeds[job_id]
         return response
 
@@ -170,16 +166,15 @@ class EventStreams:
         """Write the events after `cursor`, or a `resync` if the log does not have that cursor."""
         # A line that begins with a colon is a comment, which the reader ignores.
         await write(response, b": everstep events\n\n")
-        why = "the log does not reach back so far" if cursor else "subscribed"
+        resync_reason = "the log does not reach back so far" if cursor else "subscribed"
         while not self._is_closed:
             log = feed.log
             if log is not None:
                 cursor = log.oldest_cursor if cursor == "oldest" else cursor
-                events = log.after(cursor, BATCH)
+                events = log.after(cursor, EVENTS_PER_WRITE_MAX)
                 if events is None:
-                    events = [log.resync(why, self._snapshot(job_id) or {}, time.time())]
-                # This is the reason for any later `resync`.
-                why = "the lighthouse started this job anew, or the reader fell behind"
+                    events = [log.resync(resync_reason, self._snapshot(job_id) or {}, time.time())]
+                resync_reason = "the lighthouse started this job anew, or the reader fell behind"
                 if events:
                     cursor = events[-1].cursor
                     await write(response, b"".join(map(encode, events)))
@@ -209,4 +204,4 @@ async def open_stream(request: web.Request) -> web.StreamResponse:
 
 
 async def write(response: web.StreamResponse, data: bytes) -> None:
-    await asyncio.wait_for(response.write(data), WRITE_S)
+    await asyncio.wait_for(response.write(data), WRITE_TIMEOUT_S)

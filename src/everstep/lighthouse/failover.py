@@ -1,10 +1,9 @@
 """Lets this node take over the lighthouse (the job's coordinating server) if its node fails.
-An *agent* is a node's `everstep run`. The *council* is the job's agents, which elect a leader with
-Raft. The *door* is this agent's port, which forwards to the leader's lighthouse (door.py).
 
-The decisions are made in core/failover/council.py. While this agent leads, it runs a lighthouse,
-which starts from the job state that Raft has replicated. Each Raft term gets a new lighthouse.
-All of this runs on one thread of the agent.
+The job's agents (the nodes' `everstep run`) form a *council*, which elects a leader with Raft
+(core/failover/council.py). While this agent leads, it runs a lighthouse, which starts from the job
+state that Raft has replicated. Each Raft term gets a new lighthouse. The agent's port forwards to
+the lighthouse, wherever that runs (door.py). All of this runs on one thread of the agent.
 """
 
 import asyncio
@@ -25,10 +24,10 @@ from aiohttp import web
 from everstep.core.failover.council import Council, CouncilConfig, Event, ForceLead, Leave
 from everstep.core.failover.letters import JobPhase, Letter, Peer, Post
 from everstep.core.messages import JournalRecord
-from everstep.lighthouse.app import START_S, STOP_S, Lighthouse, run_until_complete
+from everstep.lighthouse.app import START_TIMEOUT_S, STOP_TIMEOUT_S, Lighthouse, run_until_complete
 from everstep.lighthouse.council_state import CouncilState
 from everstep.lighthouse.door import FORCE_LEAD_PATH, Door, Here
-from everstep.lighthouse.listener import connections, look_after, refuse_foreign_pages
+from everstep.lighthouse.listener import enforce_limits, protocol_factory, refuse_foreign_pages
 from everstep.link import auth
 from everstep.link.dial import LinkTarget
 from everstep.link.driver import Driver
@@ -38,9 +37,9 @@ from everstep.link.operate import NOBODY_LEADS
 from everstep.settings.config import LighthouseSettings
 
 # An exiting agent waits at most this long for the other agents to stop needing its vote.
-LEAVE_S = 3.0
+LEAVE_TIMEOUT_S = 3.0
 # Meanwhile it checks at this interval whether they still need it.
-LOOK_S = 0.01
+POLL_INTERVAL_S = 0.01
 
 log = logging.getLogger("everstep.lighthouse")
 
@@ -88,13 +87,13 @@ class FailoverNode:
         self._listener = listener
         self._target = target
         self._settings = settings
-        self._letters = Letters(target.credentials.job_id, settings.token, self._read)
-        self._names = EndpointNames(config.endpoints, self._receive)
+        self._letters = Letters(target.credentials.job_id, settings.token, self._on_network_event)
+        self._endpoint_names = EndpointNames(config.endpoints, self._receive)
         # These two are set only while this agent leads, and are new in each Raft term.
         self._state: CouncilState | None = None
         self._lighthouse: Lighthouse | None = None
-        # This is set when this agent has won or lost the lead, so a lighthouse must start or stop.
-        self._is_changed = asyncio.Event()
+        # When this is set, a lighthouse must start or stop.
+        self._lead_changed = asyncio.Event()
 
     @property
     def url(self) -> str:
@@ -135,13 +134,13 @@ class FailoverNode:
 
         thread = threading.Thread(target=thread_main, name="everstep-lighthouse", daemon=True)
         thread.start()
-        stop = ready.result(START_S)
+        stop = ready.result(START_TIMEOUT_S)
         try:
             yield self
         finally:
             with contextlib.suppress(RuntimeError):  # the loop has ended
                 self._loop.call_soon_threadsafe(stop.set)
-            thread.join(LEAVE_S + STOP_S)
+            thread.join(LEAVE_TIMEOUT_S + STOP_TIMEOUT_S)
 
     def _on_loop(self, work: Coroutine[None, None, _Result]) -> _Result:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
@@ -151,16 +150,16 @@ class FailoverNode:
     async def _run(self, ready: "concurrent.futures.Future[asyncio.Event]") -> None:
         self._loop = asyncio.get_running_loop()
         async with contextlib.AsyncExitStack() as stack:
-            runner = web.AppRunner(self._own_pages(), access_log=None, shutdown_timeout=0.1)
+            runner = web.AppRunner(self._agent_http_app(), access_log=None, shutdown_timeout=0.1)
             await runner.setup()
             stack.push_async_callback(runner.cleanup)
-            self._door = Door(self._listener, self._letters.protocol, connections(runner))
+            self._door = Door(self._listener, self._letters.protocol, protocol_factory(runner))
             self._letters.start()
             stack.push_async_callback(self._letters.close)
             self._begin_council(self._config)
             # The lambda looks the driver up at the end, because `_crashed` may have replaced it.
             stack.callback(lambda: self._driver.close())
-            stack.push_async_callback(self._names.close)
+            stack.push_async_callback(self._endpoint_names.close)
             await self._door.open()
             stack.push_async_callback(self._door.close)
             leading = self._loop.create_task(self._lead_whenever_elected())
@@ -172,11 +171,11 @@ class FailoverNode:
 
     async def _leave(self) -> None:
         self._receive(Leave())
-        deadline = time.monotonic() + LEAVE_S
+        deadline = time.monotonic() + LEAVE_TIMEOUT_S
         while (now := time.monotonic()) < deadline:
             if self._council.may_exit(now):
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     # ---- the council
 
@@ -188,7 +187,7 @@ class FailoverNode:
         self._driver: Driver[Event] = Driver(machine, perform, on_crash=self._crashed)
         self._driver.attach(self._loop)
 
-    def _read(self, event: Event) -> None:
+    def _on_network_event(self, event: Event) -> None:
         """Pass an event from the network to the council. A `Letter` is another agent's message.
 
         An agent of another council may belong to this job, and only spell `--rdzv-endpoint`
@@ -197,17 +196,20 @@ class FailoverNode:
         """
         self._receive(event)
         council = self._council
-        may_give_way = council.phase is JobPhase.NEW
-        if may_give_way and isinstance(event, Letter) and event.council not in ("", council.id):
-            self._names.compare(event)
+        may_switch_council = council.phase is JobPhase.NEW
+        if not may_switch_council or not isinstance(event, Letter):
+            return
+        is_from_another_council = event.council not in ("", council.id)
+        if is_from_another_council:
+            self._endpoint_names.compare(event)
 
     def _receive(self, event: Event) -> None:
-        self._call(lambda now: self._council.receive(event, now))
+        self._call_council(lambda now: self._council.receive(event, now))
 
     def _propose(self, record: JournalRecord) -> None:
-        self._call(lambda now: self._council.write(record, now))
+        self._call_council(lambda now: self._council.write(record, now))
 
-    def _call(self, call: Callable[[float], Any]) -> None:
+    def _call_council(self, call: Callable[[float], Any]) -> None:
         try:
             self._driver.run(call)
         except Exception as error:
@@ -233,23 +235,24 @@ class FailoverNode:
         raft = self._council.raft
         state = self._state
         if state is not None and raft.leads:
-            # Complete the journal writes that Raft has committed.
-            state.look()
+            state.settle_writes()
         elif state is not None:
             # Close the state explicitly. If this agent has joined another council, `state.leads`
             # would not notice it.
             state.close()
         if not raft.leads:
-            self._door.lead_to(raft.leader)
-        if (state is not None and not state.leads) or (state is None and raft.leads):
-            self._is_changed.set()
+            self._door.set_destination(raft.leader)
+        has_lost_lead = state is not None and not state.leads
+        has_won_lead = state is None and raft.leads
+        if has_lost_lead or has_won_lead:
+            self._lead_changed.set()
 
     # ---- the lighthouse
 
     async def _lead_whenever_elected(self) -> None:
         while True:
-            await self._is_changed.wait()
-            self._is_changed.clear()
+            await self._lead_changed.wait()
+            self._lead_changed.clear()
             while self._council.raft.leads:
                 await self._lead_one_term()
 
@@ -257,21 +260,21 @@ class FailoverNode:
         state = self._state = CouncilState(self._council.raft, self._propose)
         lighthouse = Lighthouse(self._settings)
         try:
-            async with lighthouse.behind_door(state, self._addresses) as serve:
+            async with lighthouse.behind_door(state, self._door_addresses) as serve:
                 try:
                     if state.leads:
                         self._lighthouse = lighthouse
                         # From now on the door hands its connections to this agent's lighthouse.
-                        self._door.lead_to(Here(serve))
+                        self._door.set_destination(Here(serve))
                     while state.leads:
-                        await self._is_changed.wait()
-                        self._is_changed.clear()
+                        await self._lead_changed.wait()
+                        self._lead_changed.clear()
                 finally:
                     # Fail the pending journal writes, or the lighthouse could not shut down.
                     state.close()
                     self._lighthouse = None
                     raft = self._council.raft
-                    self._door.lead_to(None if raft.leads else raft.leader)
+                    self._door.set_destination(None if raft.leads else raft.leader)
         finally:
             self._state = None
 
@@ -279,7 +282,7 @@ class FailoverNode:
         leading.cancel()
         await asyncio.wait({leading})
 
-    def _addresses(self) -> tuple[str, ...]:
+    def _door_addresses(self) -> tuple[str, ...]:
         """Return the addresses of the job's doors: first this agent's, and then the voters'."""
         peers = (self._council.me, *self._council.voters)
         return tuple(dict.fromkeys(peer.address for peer in peers))
@@ -322,7 +325,8 @@ class FailoverNode:
             )
         missing = [voter.address for voter in council.missing_voters]
         voters = ", ".join(voter.address for voter in council.voters)
-        if 2 * len(missing) < len(council.voters):
+        has_majority = 2 * len(missing) < len(council.voters)
+        if has_majority:
             return "the nodes are electing the next one"
         return (
             f"too few of the job's voting nodes {voters} can be reached "
@@ -330,43 +334,45 @@ class FailoverNode:
             f"on. Start them again, or if they are off for good, run this once: `{command}`"
         )
 
-    def _own_pages(self) -> web.Application:
+    def _agent_http_app(self) -> web.Application:
         has_token = self._settings.token is not None
-        app = web.Application(middlewares=[look_after, refuse_foreign_pages(has_token=has_token)])
+        app = web.Application(
+            middlewares=[enforce_limits, refuse_foreign_pages(has_token=has_token)]
+        )
         app.router.add_post(FORCE_LEAD_PATH, self._force_lead)
-        app.router.add_route("*", "/{path:.*}", self._say_that_nobody_leads)
+        app.router.add_route("*", "/{path:.*}", self._answer_nobody_leads)
         return app
 
-    def _admits(self, request: web.Request, scope: str) -> bool:
+    def _has_access(self, request: web.Request, scope: str) -> bool:
         bearer = request.headers.get("Authorization", "").removeprefix("Bearer ")
-        return auth.admits(self._settings.token, bearer, scope)
+        return auth.is_authorized(self._settings.token, bearer, scope)
 
-    async def _say_that_nobody_leads(self, request: web.Request) -> web.Response:
+    async def _answer_nobody_leads(self, request: web.Request) -> web.Response:
         leader = self._council.raft.leader
         why = f"{leader.address} cannot be reached" if leader else self._why_nobody_leads()
-        details = f": {why}" if why and self._admits(request, "read") else ""
-        response = _last_answer(503, f"nobody leads{details}")
+        details = f": {why}" if why and self._has_access(request, "read") else ""
+        response = _closing_response(503, f"nobody leads{details}")
         response.headers[NOBODY_LEADS] = "1"
         return response
 
     async def _force_lead(self, request: web.Request) -> web.Response:
-        if not self._admits(request, "operate"):
-            return _last_answer(401, "the job token is missing or wrong")
+        if not self._has_access(request, "operate"):
+            return _closing_response(401, "the job token is missing or wrong")
         job = self._target.credentials.job_id
         if request.query.get("job", "default") != job:
-            return _last_answer(404, f"this node belongs to job {job!r}: give that with --job")
+            return _closing_response(404, f"this node belongs to job {job!r}: give that with --job")
         leader = self._council.raft.leader
         if leader is not None:
-            return _last_answer(409, f"{leader.address} leads, so there is nothing to force")
+            return _closing_response(409, f"{leader.address} leads, so there is nothing to force")
         self._receive(ForceLead())
-        return _last_answer(
+        return _closing_response(
             200,
             f"{self._config.me.address} leads now, and the nodes that reach it go on. "
             f"`{self._target.command('status')}` shows whether the job still waits for a group",
         )
 
 
-def _last_answer(status: int, text: str) -> web.Response:
+def _closing_response(status: int, text: str) -> web.Response:
     """Return a response that ends its connection, so the door routes the next request anew."""
     response = web.Response(status=status, text=text + "\n")
     response.force_close()

@@ -16,7 +16,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.lighthouse_state import JobConfig
@@ -39,19 +39,24 @@ from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
 # A newly started lighthouse waits for a member to reconnect, even if the other members report it as
-# gone. This is the timeout for a job with several lighthouses, which `settings.state` indicates.
-# It is shorter than the default, since members then try to reconnect more often.
-GONE_RETURN_OF_SEVERAL_S = 0.5
+# gone. With standby lighthouses it waits less long, since members then try to reconnect more often.
+GONE_RETURN_WITH_STANDBYS_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
-# The Unix time at which 2026 began. A quorum id contains a number called its *epoch*. A restarted
-# lighthouse avoids reusing ids by raising the epoch above the number of seconds since this time.
-FIRST_DAY = 1_767_225_600
+# A quorum id contains a number called its *epoch*. A restarted lighthouse avoids reusing ids by
+# raising the epoch above the number of seconds since this Unix time.
+START_OF_2026 = 1_767_225_600
 # The maximum epoch from the clock. It leaves room for later epochs even if the clock is far ahead.
 CLOCK_EPOCH_MAX = 1 << 30
 # An event's log line is repeated only after this time, unless its fields have changed.
 LOG_REPEAT_S = 60.0
 
 log = logging.getLogger("everstep.lighthouse")
+
+
+class _PersistMark(NamedTuple):
+    """Takes the place of a Persist in the queue, and blocks it until that record is durable."""
+
+    number: int
 
 
 class JobMachine(Machine[Any], Protocol):
@@ -73,6 +78,10 @@ def make_machine(
 
     `is_doubtful` means that there is no record because the journal could not be read.
     """
+    gone_return_timeout_s = JobConfig.gone_return_timeout_s
+    has_standbys = bool(settings.state)
+    if has_standbys:
+        gone_return_timeout_s = GONE_RETURN_WITH_STANDBYS_S
     config = JobConfig(
         job_id=job_id,
         lighthouse=secrets.token_hex(8),
@@ -87,10 +96,8 @@ def make_machine(
         stuck_timeout_s=settings.stuck_timeout_s,
         stuck_floor_s=settings.stuck_floor_s,
         stuck_initial_s=settings.stuck_initial_s,
-        gone_return_timeout_s=GONE_RETURN_OF_SEVERAL_S
-        if settings.state
-        else JobConfig.gone_return_timeout_s,
-        ids_above=min(max(0, int(time.time() - FIRST_DAY)), CLOCK_EPOCH_MAX),
+        gone_return_timeout_s=gone_return_timeout_s,
+        ids_above=min(max(0, int(time.time() - START_OF_2026)), CLOCK_EPOCH_MAX),
     )
     return kind(config, record, is_doubtful=is_doubtful)
 
@@ -119,29 +126,30 @@ class Job(Generic[MachineT]):
         self.open_links: dict[int, None] = {}
         # The last record that is durable. Without a journal, each counts as durable at once.
         self.record: JournalRecord | None = None
-        self._links = links
+        self._server = links
         self._journal = journal
         self._executor = executor
         self._on_crash = on_crash
         self._on_event = on_event
-        self._driver: Driver[Any] = Driver(machine, self._perform, on_crash=self._crashed)
-        # The effects that are still to be performed. An int is the sequence number of a Persist,
-        # and blocks the queue until its record is durable. A future comes from `wait_durable`, and
-        # is resolved when it reaches the front.
-        self._queue: collections.deque[Effect | int | asyncio.Future[None]] = collections.deque()
+        self._driver: Driver[Any] = Driver(machine, self._enqueue, on_crash=self._crashed)
+        # The effects that are still to be performed. A future comes from `wait_durable`, and is
+        # resolved when it reaches the front.
+        self._queue: collections.deque[Effect | _PersistMark | asyncio.Future[None]] = (
+            collections.deque()
+        )
         # The numbers of the newest Persist, and of the newest one that is durable.
-        self._persists = 0
-        self._durable = 0
-        self._newest: JournalRecord | None = None
-        self._writing: asyncio.Task[None] | None = None
+        self._newest_number = 0
+        self._durable_number = 0
+        self._newest_record: JournalRecord | None = None
+        self._write_task: asyncio.Task[None] | None = None
         self._is_closed = False
         # For each event, the fields of its last log line and when that was logged.
-        self._said: dict[str, tuple[dict[str, object], float]] = {}
+        self._last_logged: dict[str, tuple[dict[str, object], float]] = {}
 
     def start(self) -> None:
-        if self._journal is not None and self._journal.doubt:
+        if self._journal is not None and self._journal.why_lost:
             why = "the job goes on from what its members know"
-            log.warning("journal in doubt job=%s: %s; %s", self.job_id, self._journal.doubt, why)
+            log.warning("journal in doubt job=%s: %s; %s", self.job_id, self._journal.why_lost, why)
         self._driver.run(self.machine.start)
         self._driver.attach(asyncio.get_running_loop())
 
@@ -156,17 +164,20 @@ class Job(Generic[MachineT]):
         """Wait until everything so far is on disk and sent. Return False after `timeout_s`."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queue.append(done)
-        self._advance()
+        self._drain_queue()
         await asyncio.wait({done}, timeout=timeout_s)
         return done.done() and not done.cancelled()
 
     @property
     def is_over(self) -> bool:
         """True if nobody is connected, and the job remembers nothing that a member could need."""
-        # `ended` means that every member has left on purpose. `current` is the job's quorum.
-        return not self.open_links and (
-            self.record is None or self.record.ended or self.record.current is None
-        )
+        if self.open_links:
+            return False
+        if self.record is None:
+            return True
+        have_all_left_on_purpose = self.record.ended
+        has_quorum = self.record.current is not None
+        return have_all_left_on_purpose or not has_quorum
 
     @property
     def is_forgettable(self) -> bool:
@@ -174,66 +185,65 @@ class Job(Generic[MachineT]):
 
         It must be over, or else have no open links and a journal that is up to date.
         """
-        return self.is_over or (
-            self._journal is not None and not self.open_links and not self._queue
-        )
+        is_journal_current = self._journal is not None and not self._queue
+        return self.is_over or (is_journal_current and not self.open_links)
 
     async def close(self) -> None:
         """Send and write nothing more, and wait for a write that is running."""
         self.stop()
-        if self._writing is not None:
-            await asyncio.wait({self._writing})
+        if self._write_task is not None:
+            await asyncio.wait({self._write_task})
 
     def stop(self) -> None:
         self._is_closed = True
         self._driver.close()
-        for waiting in self._queue:
-            if isinstance(waiting, asyncio.Future):
-                waiting.cancel()
+        for item in self._queue:
+            if isinstance(item, asyncio.Future):
+                item.cancel()
         self._queue.clear()
 
     # ---- effects, in order
 
-    def _perform(self, effects: list[Effect]) -> None:
+    def _enqueue(self, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Persist):
-                self._persists += 1
-                self._newest = effect.record
-                self._queue.append(self._persists)
+                self._newest_number += 1
+                self._newest_record = effect.record
+                self._queue.append(_PersistMark(self._newest_number))
             else:
                 self._queue.append(effect)
-        self._advance()
+        self._drain_queue()
 
-    def _advance(self) -> None:
+    def _drain_queue(self) -> None:
         """Perform the queued effects. At a Persist that is not durable, stop and start a write."""
         while self._queue and not self._is_closed:
             head = self._queue[0]
-            if isinstance(head, int) and head > self._durable:
+            if isinstance(head, _PersistMark) and head.number > self._durable_number:
                 if self._journal is not None:
-                    if self._writing is None:
-                        self._writing = asyncio.get_running_loop().create_task(
+                    if self._write_task is None:
+                        self._write_task = asyncio.get_running_loop().create_task(
                             self._write(self._journal)
                         )
                     return
-                self.record = self._newest
-                self._durable = self._persists
+                self.record = self._newest_record
+                self._durable_number = self._newest_number
             self._queue.popleft()
             if isinstance(head, asyncio.Future):
                 head.set_result(None)
-            elif not isinstance(head, int):
-                self._do(head)
+            elif not isinstance(head, _PersistMark):
+                self._perform(head)
 
-    def _do(self, effect: Effect) -> None:
+    def _perform(self, effect: Effect) -> None:
         match effect:
             case Send(message, links) | SendToNodes(message, links):
-                self._links.send(message, links)
+                self._server.send(message, links)
             case Close(link, reason):
-                self._links.close_link(link, reason)
+                self._server.close_link(link, reason)
             case Publish(published):
                 self._on_event(published)
-                self._say(published.line.event, published.line.fields)
+                self._log_event(published.line.event, published.line.fields)
             case Log(event, fields):
-                self._say(event, fields)
+                self._log_event(event, fields)
             case _:
                 raise AssertionError(f"a lighthouse's machine returned {effect}")
 
@@ -241,36 +251,36 @@ class Job(Generic[MachineT]):
         """Try until the newest record is on disk, and then go on with the queued effects."""
         loop = asyncio.get_running_loop()
         while not self._is_closed:
-            number = self._persists
-            record = self._newest
+            number = self._newest_number
+            record = self._newest_record
             assert record is not None
             try:
                 await loop.run_in_executor(self._executor, journal.write, record)
             except OSError as error:
                 if self._is_closed:
                     break  # type: ignore[unreachable]
-                self._say_not_written(journal, error)
+                self._report_write_failure(journal, error)
                 await asyncio.sleep(WRITE_RETRY_S)
                 continue
             self.record = record
-            self._durable = number
+            self._durable_number = number
             break
-        self._writing = None
+        self._write_task = None
         try:
-            self._advance()
+            self._drain_queue()
         except Exception as error:
             # As in `receive`, the bug ends only this job. Nobody would see this task's error.
             self._crashed(error)
 
-    def _say_not_written(self, journal: AnyJournal, error: OSError) -> None:
+    def _report_write_failure(self, journal: AnyJournal, error: OSError) -> None:
         """Tell the log and all members that the journal cannot be written, so the job waits."""
         remedy = _REMEDIES.get(error.errno or 0, journal.remedy)
         fields: dict[str, object] = {"journal": str(journal), "error": str(error)}
         fields["remedy"] = f"{remedy}; the job waits meanwhile"
-        is_news = self._say("journal not written", fields, logging.ERROR)
-        if is_news:
+        was_logged = self._log_event("journal not written", fields, logging.ERROR)
+        if was_logged:
             why = error.strerror or str(error)
-            self._links.send(
+            self._server.send(
                 Waiting(f"the lighthouse cannot write its journal ({why}): {remedy}"),
                 self.open_links,
             )
@@ -283,21 +293,21 @@ class Job(Generic[MachineT]):
 
     # ---- for people
 
-    def _say(self, event: str, fields: dict[str, object], level: int = logging.INFO) -> bool:
+    def _log_event(self, event: str, fields: dict[str, object], level: int = logging.INFO) -> bool:
         """Log an event and return True, or return False if it has just logged the same line."""
         now = time.monotonic()
-        fields_before, said_at = self._said.get(event, (None, 0.0))
-        if fields == fields_before and now < said_at + LOG_REPEAT_S:
+        fields_before, logged_at = self._last_logged.get(event, (None, 0.0))
+        if fields == fields_before and now < logged_at + LOG_REPEAT_S:
             return False
-        self._said[event] = (fields, now)
-        words = "".join(f" {key}={_plain(value)}" for key, value in fields.items())
+        self._last_logged[event] = (fields, now)
+        words = "".join(f" {key}={_quote_if_needed(value)}" for key, value in fields.items())
         # The JSON log format shows these fields (logs.py).
         extra = {"everstep": {"event": event, "job_id": self.job_id, **fields}}
-        log.log(level, "%s job=%s%s", event, _plain(self.job_id), words, extra=extra)
+        log.log(level, "%s job=%s%s", event, _quote_if_needed(self.job_id), words, extra=extra)
         return True
 
 
-def _plain(value: object) -> str:
+def _quote_if_needed(value: object) -> str:
     """Return the value as text, quoted unless it is one word, so that it cannot fake a log line."""
     text = str(value)
     is_one_word = text != "" and text.isprintable() and not set(text) & set(' "=')

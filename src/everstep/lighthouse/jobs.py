@@ -1,10 +1,7 @@
 """The jobs that a lighthouse serves: routes clients' messages and operators' requests to them.
 
-A *link* is a client's WebSocket. A job's state machine is started when its first link opens. After
-a bug it is started again from its last *record*, the state that the job's *journal* stores.
-
-An *order* tells an agent to kill, restart or end a group's workers (orders.py). An *alarm* is a
-notification for a person that the job needs attention (core/status/alarms.py).
+A job's state machine is started when its first *link* (a client's WebSocket) opens. After a bug it
+is started again from the last record in the job's journal.
 """
 
 import asyncio
@@ -38,9 +35,9 @@ from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 # The timeout for writing the journal after an operator's request.
-DURABLE_S = 5.0
+DURABLE_TIMEOUT_S = 5.0
 # The number of journals that can be written at the same time.
-WRITERS = 4
+JOURNAL_WRITERS = 4
 # Alarms are judged from a summary of at most this many groups, those in trouble first.
 ALARM_ROWS_MAX = 20
 
@@ -79,19 +76,19 @@ class Jobs:
         self._jobs: dict[str, LighthouseJob] = {}
         # The job of each open link, by the link's number.
         self._job_of: dict[int, LighthouseJob] = {}
-        # Without journals, a job that crashed starts anew from its last record, which is kept here.
-        self._memory: dict[str, JournalRecord] = {}
+        # Without journals, a job that crashed starts anew from these.
+        self._records_of_crashed: dict[str, JournalRecord] = {}
         # The jobs that were started from a record, and when. Their nodes may be about to come back.
-        self.returned_at: dict[str, float] = {}
+        self.restored_at: dict[str, float] = {}
         self.rendezvous = RendezvousServer(settings, self)
         # The tasks that are closing dropped jobs. A job cannot start again until it is closed.
         self._closing: dict[str, asyncio.Task[None]] = {}
-        # Orders and alarms are kept outside of the job, so they survive a crash of its state
-        # machine. The links of its agents survive that too.
+        # Orders to agents and alarms for people are kept outside of the job, so they survive a
+        # crash of its state machine. The links of its agents survive that too.
         self._orders: dict[str, Orders] = {}
         self._alarms: dict[str, Alarms] = {}
         self.streams = EventStreams(self._status_of, settings.events_kept_max)
-        self._executor = concurrent.futures.ThreadPoolExecutor(WRITERS, "everstep-journal")
+        self._executor = concurrent.futures.ThreadPoolExecutor(JOURNAL_WRITERS, "everstep-journal")
 
     def attach(self, server: LinkServer) -> None:
         self._server = server
@@ -187,8 +184,8 @@ class Jobs:
                 self.streams.note_restart(job_id, name)
                 return answer
             case "drain" if name not in members:
-                if ended := orders.drain_outsider(name, status, grace_s):
-                    return ended
+                if outsider_answer := orders.drain_outsider(name, status, grace_s):
+                    return outsider_answer
                 known = ", ".join(members) or "none"
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
@@ -196,7 +193,7 @@ class Jobs:
             # A group is missed if the job waits for it, or if it may hold state outside the quorum.
             case "drain" if job.machine.is_missed(name, time.monotonic()):
                 job.receive(DrainGroup(name))
-                said = f"group {name} is given up: the job does not wait for it any more"
+                answer = f"group {name} is given up: the job does not wait for it any more"
             case "keep" if not job.machine.can_keep(name, time.monotonic()):
                 choice = job.machine.status(time.monotonic())["choice"]
                 raise LookupError(
@@ -206,11 +203,11 @@ class Jobs:
                 )
             case "keep":
                 job.receive(KeepState(name))
-                said = f"the state of group {name} is kept; the other groups take it over"
+                answer = f"the state of group {name} is kept; the other groups take it over"
             case "drain":
                 job.receive(DrainGroup(name))
-                orders.watch_drain(name, functools.partial(self._status_of, job_id), grace_s)
-                said = (
+                orders.end_if_drain_hangs(name, functools.partial(self._status_of, job_id), grace_s)
+                answer = (
                     f"group {name} leaves at a step boundary; if it is the last one, it waits a "
                     "minute by default for a group to take its state over, and else the job ends"
                 )
@@ -220,27 +217,29 @@ class Jobs:
                 was_seating = self.rendezvous.stop_seating(job_id, STOPPED)
                 for group in members:
                     job.receive(DrainGroup(group, is_stop=True))
-                said = "every group leaves at a step boundary, and the job ends"
-                # `orders.book` holds what the agents have reported about their groups.
-                if not members and orders.book.groups():
-                    said = "the workers get SIGTERM, and the job ends"
+                answer = "every group leaves at a step boundary, and the job ends"
+                groups_with_agents = orders.book.groups()
+                if not members and groups_with_agents:
+                    answer = "the workers get SIGTERM, and the job ends"
                 elif not members and was_seating:
-                    said = "no group runs, and the nodes that wait end"
+                    answer = "no group runs, and the nodes that wait end"
                 if waits := job.machine.status(time.monotonic())["waits"]:
-                    said += f"; but just now the job waits: {waits}"
+                    answer += f"; but just now the job waits: {waits}"
             case "admit-node":
                 self.rendezvous.admit_node(job_id, name)
                 return f"node {name} may join again"
             case _:
                 # The only request that is left is "new-history".
                 job.receive(StartNewHistory())
-                said = "the state is given up: groups that hold it end, those without it begin anew"
-        if not await job.wait_durable(DURABLE_S):
+                answer = (
+                    "the state is given up: groups that hold it end, those without it begin anew"
+                )
+        if not await job.wait_durable(DURABLE_TIMEOUT_S):
             raise NotDurable(
                 "asked, but the lighthouse cannot write its journal; its log says why. "
                 "Ask again then"
             )
-        return said
+        return answer
 
     # ---- links
 
@@ -254,7 +253,7 @@ class Jobs:
             return None
         if job_id in self._closing:
             return Refused(RefusalCode.BUSY, f"job {job_id!r} is just starting anew; try again")
-        if len(self._jobs) >= self._settings.jobs_max and not self._make_room():
+        if len(self._jobs) >= self._settings.jobs_max and not self._drop_idle_job():
             detail = (
                 f"the lighthouse serves {len(self._jobs)} jobs, its limit; "
                 f"start another one for job {job_id!r}"
@@ -288,7 +287,7 @@ class Jobs:
             job.open_links.pop(link, None)
             job.receive(LinkClosed(link, detail))
 
-    def agent(self, job_id: str, event: LinkMessage | LinkClosed) -> None:
+    def on_agent_event(self, job_id: str, event: LinkMessage | LinkClosed) -> None:
         """Pass an agent's report on its workers, or the end of the agent's link, to the job."""
         job = self._jobs.get(job_id)
         if job is not None:
@@ -299,18 +298,17 @@ class Jobs:
     def _start(self, job_id: str) -> None:
         assert self._server is not None
         journal = self._state.journal(job_id) if self._state is not None else None
-        record = journal.load() if journal is not None else self._memory.get(job_id)
-        # `load` sets `doubt` if a journal exists but is damaged, and returns no record then.
-        is_doubtful = journal is not None and bool(journal.doubt)
+        record = journal.load() if journal is not None else self._records_of_crashed.get(job_id)
+        is_doubtful = journal is not None and bool(journal.why_lost)
         machine = self._new_machine(job_id, self._settings, record, is_doubtful)
         publish = functools.partial(self._publish, job_id, self.streams.begin(job_id))
         if record is not None:
-            self.returned_at[job_id] = time.monotonic()
+            self.restored_at[job_id] = time.monotonic()
         job = Job(job_id, machine, self._server, self._crashed, publish, journal, self._executor)
         self._jobs[job_id] = job
         job.start()
         # Connected agents do not report their workers again, so replay their last reports.
-        for message in self.rendezvous.running(job_id):
+        for message in self.rendezvous.last_worker_reports(job_id):
             job.receive(message)
 
     def _publish(self, job_id: str, append: Callable[[JobEvent], None], event: JobEvent) -> None:
@@ -319,7 +317,7 @@ class Jobs:
             grace_s = self._jobs[job_id].machine.drain_grace_s()
             self.orders(job_id).job_ended(lambda: self._status_of(job_id), grace_s)
 
-    def _make_room(self) -> bool:
+    def _drop_idle_job(self) -> bool:
         """Drop a job that nobody is connected to, and return False if there is none.
 
         A job that is over is dropped rather than one that may come back.
@@ -333,7 +331,7 @@ class Jobs:
             return False
         job = next((job for job in idle if job.is_over), idle[0])
         del self._jobs[job.job_id]
-        self.returned_at.pop(job.job_id, None)
+        self.restored_at.pop(job.job_id, None)
         self.streams.forget(job.job_id)
         self.rendezvous.forget(job.job_id)
         self._alarms.pop(job.job_id, None)
@@ -360,7 +358,7 @@ class Jobs:
         if self._jobs.get(job.job_id) is job:
             del self._jobs[job.job_id]
         if job.record is not None and self._state is None:
-            self._memory[job.job_id] = job.record
+            self._records_of_crashed[job.job_id] = job.record
         for link in list(job.open_links):
             self._job_of.pop(link, None)
             self._server.close_link(link, "the lighthouse met a bug in this job; it starts anew")

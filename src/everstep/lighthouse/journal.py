@@ -37,6 +37,8 @@ from everstep.lighthouse.journal_formats import (
 from everstep.net import fork_guard
 
 _FILE_NAME_BYTES_MAX = 200
+# A name that is cut leaves this many characters for its digest and its fixed parts.
+_DIGEST_ROOM = 40
 
 log = logging.getLogger("everstep.lighthouse")
 
@@ -44,7 +46,7 @@ log = logging.getLogger("everstep.lighthouse")
 class AnyJournal(Protocol):
     """One job's journal, wherever it is kept. `Journal` explains each part."""
 
-    doubt: str
+    why_lost: str
     remedy: str
 
     def load(self) -> JournalRecord | None: ...
@@ -134,7 +136,7 @@ class StateDir:
                 log.error("a job will be refused: %s", error)
                 continue
             if record is not None and path.name != _file_name(record.job_id):
-                raise _misplaced(path, record.job_id)
+                raise _misplaced_error(path, record.job_id)
 
 
 class Journal:
@@ -148,12 +150,12 @@ class Journal:
         # The job whose record the file must hold. With None, `load` accepts any job's record.
         self._job_id = job_id
         # If `load` returned no record although there is a file, this says why.
-        self.doubt = ""
+        self.why_lost = ""
         # If the file is damaged, the next `write` first copies it to this path.
-        self._aside: Path | None = None
+        self._damaged_copy: Path | None = None
 
     def load(self) -> JournalRecord | None:
-        """Return the last record. None means a new job, or a damaged file if `doubt` is set.
+        """Return the last record. None means a new job, or a damaged file if `why_lost` is set.
 
         Raises ConfigError if the file cannot be read, is from a newer release, or belongs to
         another job. Nothing on disk is changed.
@@ -170,11 +172,11 @@ class Journal:
                 "away: the lighthouse then learns of the job from its members"
             ) from error
         except Unreadable as error:
-            self._aside = self._place_aside()
-            self.doubt = f"{error}; it is set aside as {self._aside}"
+            self._damaged_copy = self._unused_damaged_path()
+            self.why_lost = f"{error}; it is set aside as {self._damaged_copy}"
             return None
         if self._job_id is not None and record.job_id != self._job_id:
-            raise _misplaced(self.path, record.job_id)
+            raise _misplaced_error(self.path, record.job_id)
         return record
 
     def write(self, record: JournalRecord) -> None:
@@ -187,7 +189,7 @@ class Journal:
             file.write(framed(payload, time.time()))
             file.flush()
             os.fsync(file.fileno())
-        self._set_aside()
+        self._copy_if_damaged()
         new.replace(self.path)
         directory = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -195,18 +197,18 @@ class Journal:
         finally:
             os.close(directory)
 
-    def _set_aside(self) -> None:
+    def _copy_if_damaged(self) -> None:
         """Copy an unreadable file aside. The original stays until the new file takes its place.
 
         If it were moved instead, a crash could leave no file at all, and the job would seem new.
         """
         # Somebody may have moved it meanwhile.
-        if self._aside is not None and self.path.exists():
-            self._aside.write_bytes(self.path.read_bytes())
-        self._aside = None
-        self.doubt = ""
+        if self._damaged_copy is not None and self.path.exists():
+            self._damaged_copy.write_bytes(self.path.read_bytes())
+        self._damaged_copy = None
+        self.why_lost = ""
 
-    def _place_aside(self) -> Path:
+    def _unused_damaged_path(self) -> Path:
         """Return the first unused path among NAME.damaged, NAME.damaged.2 and so on."""
         endings = itertools.chain([""], (f".{number}" for number in itertools.count(2)))
         places = (self.path.with_name(f"{self.path.name}.damaged{ending}") for ending in endings)
@@ -224,12 +226,11 @@ def _file_name(job_id: str) -> str:
     name = quote(job_id, safe="")
     if len(name) > _FILE_NAME_BYTES_MAX or name != name.lower():
         digest = hashlib.blake2b(job_id.encode(), digest_size=12).hexdigest()
-        # Cutting 40 more characters leaves room for the digest and the fixed parts of the name.
-        name = f"{name[: _FILE_NAME_BYTES_MAX - 40].lower()}+{digest}"
+        name = f"{name[: _FILE_NAME_BYTES_MAX - _DIGEST_ROOM].lower()}+{digest}"
     return f"job-{name}.journal"
 
 
-def _misplaced(path: Path, job_id: str) -> ConfigError:
+def _misplaced_error(path: Path, job_id: str) -> ConfigError:
     return ConfigError(
         f"journal {path} belongs to job {job_id!r}, whose file is {_file_name(job_id)}: "
         "give it that name again, or move it out of the state directory"

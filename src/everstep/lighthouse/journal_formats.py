@@ -26,8 +26,8 @@ FORMAT = b"everstep journal 3\n"
 RECORD_BYTES_MAX = 64 << 20
 
 _FIRST_LINE = re.compile(rb"everstep journal (\d{1,9})\n")
-_HEADER = struct.Struct("<Qd")
-_FRAME_HEADER_1 = struct.Struct("<IIQ")
+_FORMAT_3_HEADER = struct.Struct("<Qd")
+_FORMAT_1_FRAME_HEADER = struct.Struct("<IIQ")
 _decoder = msgspec.msgpack.Decoder(JournalRecord)
 
 encode_record: Callable[[JournalRecord], bytes] = msgspec.msgpack.Encoder().encode
@@ -43,7 +43,7 @@ class TooNew(Exception):
 
 def framed(payload: bytes, written_at: float) -> bytes:
     """Return the content of a file with this encoded record. `written_at` is only informative."""
-    return FORMAT + _HEADER.pack(_checksum(written_at, payload), written_at) + payload
+    return FORMAT + _FORMAT_3_HEADER.pack(_checksum(written_at, payload), written_at) + payload
 
 
 def read_file(content: bytes) -> JournalRecord:
@@ -53,13 +53,13 @@ def read_file(content: bytes) -> JournalRecord:
     """
     version, body = split_version(content)
     if version == 1:
-        return _with_counter(decode_record(_last_frame(body)))
+        return _with_newest_id(decode_record(_last_frame(body)))
     if version != VERSION:
         raise Unreadable(f"it has format {version}, which no release wrote")
-    if len(body) < _HEADER.size:
+    if len(body) < _FORMAT_3_HEADER.size:
         raise Unreadable("it is damaged: its header is cut")
-    checksum, written_at = _HEADER.unpack_from(body)
-    payload = body[_HEADER.size :]
+    checksum, written_at = _FORMAT_3_HEADER.unpack_from(body)
+    payload = body[_FORMAT_3_HEADER.size :]
     if _checksum(written_at, payload) != checksum:
         raise Unreadable("it is damaged: its checksum is wrong")
     return decode_record(payload)
@@ -102,30 +102,33 @@ def _last_frame(body: bytes) -> bytes:
     cannot come from a crash, and raises Unreadable.
     """
     last = None
-    at = 0
-    while len(body) - at >= _FRAME_HEADER_1.size:
-        length, length_checksum, checksum = _FRAME_HEADER_1.unpack_from(body, at)
-        # The length, in the frame's first four bytes, has a 32-bit checksum of its own.
-        if xxhash.xxh3_64_intdigest(body[at : at + 4]) & 0xFFFFFFFF != length_checksum:
-            if body[at:].strip(b"\0"):
+    offset = 0
+    while len(body) - offset >= _FORMAT_1_FRAME_HEADER.size:
+        length, length_checksum, checksum = _FORMAT_1_FRAME_HEADER.unpack_from(body, offset)
+        # The length has a 32-bit checksum of its own.
+        length_bytes = body[offset : offset + 4]
+        if xxhash.xxh3_64_intdigest(length_bytes) & 0xFFFFFFFF != length_checksum:
+            if body[offset:].strip(b"\0"):
                 raise Unreadable("it is damaged: the checksum of a length is wrong")
             # Only zeros follow: the crash came after the file grew, before its data was written.
             break
-        begin = at + _FRAME_HEADER_1.size
-        at = begin + length
-        payload = body[begin:at]
+        begin = offset + _FORMAT_1_FRAME_HEADER.size
+        offset = begin + length
+        payload = body[begin:offset]
         if xxhash.xxh3_64_intdigest(payload) == checksum:
             last = payload
         # A wrong checksum is tolerated only in the last frame, which a crash may have torn.
-        elif at < len(body):
+        elif offset < len(body):
             raise Unreadable("it is damaged: the checksum of a record is wrong")
     if last is None:
         raise Unreadable("it is damaged: it has no whole record")
     return last
 
 
-def _with_counter(record: JournalRecord) -> JournalRecord:
+def _with_newest_id(record: JournalRecord) -> JournalRecord:
     """Derive the newest quorum id from the record's quorums, since format 1 did not store it."""
-    quorums = [*record.proposals, *filter(None, [record.current])]
+    quorums = list(record.proposals)
+    if record.current is not None:
+        quorums.append(record.current)
     newest = max((quorum.id for quorum in quorums), default=QuorumId(record.epoch, 0))
     return msgspec.structs.replace(record, newest=newest)

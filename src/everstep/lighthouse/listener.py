@@ -20,12 +20,12 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Middleware
 
-from everstep.net.peer_auth import tune
+from everstep.net.peer_auth import set_tcp_options
 
 BACKLOG = 4096
-# The keep-alive timeout. A connection that begins no request is cut after twice this time at most.
+# A connection that begins no request is cut after twice this time at most.
 # Links (the clients' WebSockets) and event streams are exempt.
-REQUEST_S = 15.0
+KEEPALIVE_TIMEOUT_S = 15.0
 # The maximum size of one request. On a link it covers all bytes until the client is authenticated.
 REQUEST_BYTES_MAX = 32 << 10
 TOO_LARGE = (
@@ -34,12 +34,12 @@ TOO_LARGE = (
 )
 # After a 413 response, further bytes are read and discarded for this long. Most clients send all of
 # a request before they read, and would miss the response if the connection were cut at once.
-DROP_S = 5.0
+DISCARD_S = 5.0
 # This many descriptors are kept free for the journals and whatever else the process opens later.
 FDS_RESERVED = 64
 LOG_REPEAT_S = 60.0
 # Connections to these paths get no deadline here, since their handlers have their own timeouts.
-_LONG_LIVED = ("/link", "/api/v1/events", "/api/v1/watch")
+_LONG_LIVED_PATHS = ("/link", "/api/v1/events", "/api/v1/watch")
 
 log = logging.getLogger("everstep.lighthouse")
 _http_log = logging.getLogger("everstep.http")
@@ -48,7 +48,7 @@ _http_log = logging.getLogger("everstep.http")
 class Connection(web.RequestHandler):
     """One HTTP connection, which is cut if it sends too much or begins no request in time."""
 
-    __slots__ = ("_allowance", "_request_s", "_timer", "is_refused", "is_relayed", "lost")
+    __slots__ = ("_bytes_left", "_request_s", "_timer", "is_refused", "is_relayed", "lost")
 
     def __init__(self, server: web.Server, request_s: float) -> None:
         super().__init__(
@@ -63,28 +63,27 @@ class Connection(web.RequestHandler):
         )
         self._request_s = request_s
         self._timer: asyncio.TimerHandle | None = None
-        # How many bytes the client may still send.
-        self._allowance: float = REQUEST_BYTES_MAX
+        self._bytes_left: float = REQUEST_BYTES_MAX
         self.is_refused = False
         # True if another agent relays this connection (door.py), so the real client is unknown.
         self.is_relayed = False
         self.lost = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        tune(transport.get_extra_info("socket"))
+        set_tcp_options(transport.get_extra_info("socket"))
         super().connection_made(transport)
         self.expect_request()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self.expect_nothing()
+        self.cancel_deadline()
         self.lost.set()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
         if self.is_refused:
             return
-        self._allowance -= len(data)
-        if self._allowance >= 0:
+        self._bytes_left -= len(data)
+        if self._bytes_left >= 0:
             super().data_received(data)
         elif self._timer is not None:
             self.refuse_as_too_large()
@@ -102,14 +101,14 @@ class Connection(web.RequestHandler):
             f"Content-Length: {len(TOO_LARGE)}\r\nConnection: close\r\n\r\n"
         )
         self.transport.write((head + TOO_LARGE).encode())
-        self.expect_nothing()
-        self._timer = asyncio.get_running_loop().call_later(DROP_S, self.transport.abort)
+        self.cancel_deadline()
+        self._timer = asyncio.get_running_loop().call_later(DISCARD_S, self.transport.abort)
 
-    def trust(self) -> None:
+    def lift_byte_limit(self) -> None:
         """Lift the limit on bytes for an authenticated link. Its frames have their own limit."""
-        self._allowance = math.inf
+        self._bytes_left = math.inf
 
-    def expect_nothing(self) -> None:
+    def cancel_deadline(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -121,30 +120,31 @@ class Connection(web.RequestHandler):
         """
         if self.is_refused:
             return
-        self.expect_nothing()
-        self._allowance = REQUEST_BYTES_MAX
+        self.cancel_deadline()
+        self._bytes_left = REQUEST_BYTES_MAX
         if self.transport is not None:
             self._timer = asyncio.get_running_loop().call_later(
                 2 * self._request_s, self.transport.abort
             )
 
 
-def connections(
-    runner: web.AppRunner, request_s: float = REQUEST_S
+def protocol_factory(
+    runner: web.AppRunner, request_s: float = KEEPALIVE_TIMEOUT_S
 ) -> Callable[[], asyncio.Protocol]:
     """Return the protocol factory for new connections to the runner's app."""
     server = runner.server
     assert server is not None
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    connections_max = max(1, soft - len(os.listdir("/proc/self/fd")) - FDS_RESERVED)
-    said_at = -math.inf
+    fds_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    fds_in_use = len(os.listdir("/proc/self/fd"))
+    connections_max = max(1, fds_max - fds_in_use - FDS_RESERVED)
+    warned_at = -math.inf
 
     def connection() -> asyncio.Protocol:
-        nonlocal said_at
+        nonlocal warned_at
         if len(server.connections) < connections_max:
             return Connection(server, request_s)
-        if time.monotonic() >= said_at + LOG_REPEAT_S:
-            said_at = time.monotonic()
+        if time.monotonic() >= warned_at + LOG_REPEAT_S:
+            warned_at = time.monotonic()
             log.warning(
                 "no room for more connections open=%d remedy='raise the limit: ulimit -n'",
                 connections_max,
@@ -158,14 +158,14 @@ async def listen(
     runner: web.AppRunner,
     listener: socket.socket,
     tls: ssl.SSLContext | None,
-    request_s: float = REQUEST_S,
+    request_s: float = KEEPALIVE_TIMEOUT_S,
 ) -> asyncio.Server:
     """Serve the runner's app on a socket that is bound."""
     handshake_s = request_s if tls is not None else None
     # asyncio accepts up to `backlog` connections at a time, before the first of them is counted.
     # So asyncio gets a small backlog, and `listen` below enlarges only the kernel's queue.
     serving = await asyncio.get_running_loop().create_server(
-        connections(runner, request_s),
+        protocol_factory(runner, request_s),
         sock=listener,
         ssl=tls,
         backlog=FDS_RESERVED // 8,
@@ -183,7 +183,7 @@ class _Refusal(asyncio.Protocol):
 
 
 @web.middleware
-async def look_after(
+async def enforce_limits(
     request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
     """Refuse a request that is too large, and renew its connection's deadline (a middleware)."""
@@ -196,8 +196,8 @@ async def look_after(
         # The 413 is sent. aiohttp would send a second response and close, so wait for the cut.
         await connection.lost.wait()
         return web.Response()
-    if request.path in _LONG_LIVED:
-        connection.expect_nothing()
+    if request.path in _LONG_LIVED_PATHS:
+        connection.cancel_deadline()
     else:
         connection.expect_request()
     try:
@@ -206,19 +206,19 @@ async def look_after(
         connection.expect_request()
 
 
-def trust(request: web.Request) -> None:
+def lift_byte_limit(request: web.Request) -> None:
     """Lift the limit on bytes for a client that has proved that it knows the job token."""
     if isinstance(request.protocol, Connection):
-        request.protocol.trust()
+        request.protocol.lift_byte_limit()
 
 
-def _is_news(record: logging.LogRecord) -> bool:
+def _is_worth_logging(record: logging.LogRecord) -> bool:
     """Filter out log records about clients that send invalid HTTP, or disconnect mid-request."""
     error = record.exc_info[1] if record.exc_info else None
     return not isinstance(error, HttpProcessingError | ConnectionError)
 
 
-_http_log.addFilter(_is_news)
+_http_log.addFilter(_is_worth_logging)
 
 
 def refuse_foreign_pages(*, has_token: bool) -> Middleware:
@@ -238,7 +238,7 @@ def refuse_foreign_pages(*, has_token: bool) -> Middleware:
         if origin is not None and urlsplit(origin).netloc != host:
             raise web.HTTPForbidden(text="pages of other sites have no business here\n")
         # Every browser sends a Host header, so a request without one comes from no page.
-        if not has_token and host is not None and not _is_here(host):
+        if not has_token and host is not None and not _is_local_name_or_ip(host):
             text = (
                 "without a job token this lighthouse answers to localhost and to addresses only\n"
             )
@@ -248,7 +248,7 @@ def refuse_foreign_pages(*, has_token: bool) -> Middleware:
     return check
 
 
-def _is_here(host: str) -> bool:
+def _is_local_name_or_ip(host: str) -> bool:
     """Return whether a Host header is an IP address, or names localhost or this machine."""
     try:
         name = urlsplit(f"//{host}").hostname or ""

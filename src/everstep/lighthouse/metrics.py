@@ -12,8 +12,8 @@ from typing import Any
 
 from everstep.core.status.chronicle import GroupState
 
-UP = (GroupState.TRAINING, GroupState.RUNNING, GroupState.LEAVING)
-ENDED = (GroupState.FINISHED, GroupState.LEFT)
+UP_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.LEAVING)
+ENDED_STATES = (GroupState.FINISHED, GroupState.LEFT)
 
 METRICS = {
     "groups_training": ("gauge", "Replica groups that train."),
@@ -51,8 +51,8 @@ def exposition(jobs: Mapping[str, Mapping[str, Any]]) -> str:
     for job_id, job in jobs.items():
         for name, labels, value in _samples(job_id, job):
             if value is not None:
-                told = ",".join(f'{key}="{_escaped(text)}"' for key, text in labels.items())
-                samples[name].append(f"everstep_{name}{{{told}}} {value}")
+                label_text = ",".join(f'{key}="{_escaped(text)}"' for key, text in labels.items())
+                samples[name].append(f"everstep_{name}{{{label_text}}} {value}")
     lines = []
     for name, (kind, text) in METRICS.items():
         lines += [
@@ -66,31 +66,38 @@ def exposition(jobs: Mapping[str, Mapping[str, Any]]) -> str:
 def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, str], Any]]:
     """Yield the name, labels and value of each figure of one job."""
     summary = job["summary"]
-    of_job = {"job": job_id, "job_id": job_id}
-    yield "groups_training", of_job, summary["training"]
-    yield "groups_wanted", of_job, summary["wanted"]
-    yield "step", of_job, summary["step"]
-    yield "loss", of_job, summary["loss"]
-    yield "goodput", of_job, summary["goodput"]
-    yield "failures_total", of_job, job["failures"]
+    job_labels = {"job": job_id, "job_id": job_id}
+    yield "groups_training", job_labels, summary["training"]
+    yield "groups_wanted", job_labels, summary["wanted"]
+    yield "step", job_labels, summary["step"]
+    yield "loss", job_labels, summary["loss"]
+    yield "goodput", job_labels, summary["goodput"]
+    yield "failures_total", job_labels, job["failures"]
     # "missing" is the time lost to absent groups, and "disturbed" that lost to failures and waits.
     for account in ("training", "missing", "disturbed"):
-        yield "seconds_total", of_job | {"account": account}, job["pace"]["time"][f"{account}_s"]
+        yield (
+            "seconds_total",
+            job_labels | {"account": account},
+            job["pace"]["time"][f"{account}_s"],
+        )
 
-    present = [group for group in summary["groups"] if GroupState(group["state"]) not in ENDED]
+    present = [
+        group for group in summary["groups"] if GroupState(group["state"]) not in ENDED_STATES
+    ]
     have_all_ended = bool(summary["groups"]) and not present
     if job["ended"] or have_all_ended:
         return
-    yield "steps_per_second", of_job, summary["steps_per_s"]
-    yield "seconds_since_step", of_job, summary["step_s_ago"]
-    yield "seconds_since_checkpoint", of_job, summary["saved_s_ago"]
+    yield "steps_per_second", job_labels, summary["steps_per_s"]
+    yield "seconds_since_step", job_labels, summary["step_s_ago"]
+    yield "seconds_since_checkpoint", job_labels, summary["saved_s_ago"]
     # `doors` has the voting nodes' addresses, beginning with the node that runs this lighthouse.
-    for place, door in enumerate(job["doors"]):
-        yield "voter_leads", of_job | {"address": door}, int(place == 0)
+    for index, door in enumerate(job["doors"]):
+        is_leader = index == 0
+        yield "voter_leads", job_labels | {"address": door}, int(is_leader)
     for group in present:
-        of_group = of_job | {"group": group["name"]}
-        yield "group_up", of_group, int(GroupState(group["state"]) in UP)
-        yield "group_restarts", of_group, group["restarts"]
+        group_labels = job_labels | {"group": group["name"]}
+        yield "group_up", group_labels, int(GroupState(group["state"]) in UP_STATES)
+        yield "group_restarts", group_labels, group["restarts"]
 
 
 def _escaped(text: str) -> str:

@@ -1,11 +1,10 @@
 """Passes an operator's requests on to the agents, which alone can end and start processes.
 
-An *agent* is a node's `everstep run`. An *order* tells an agent to kill, restart or end a group's
-workers. Orders go only to agents that have reported how they were started
-(core/status/node_news.py). An *outsider* is a group outside of the *quorum*, the set of groups that
-train together. A *link* is an agent's connection for one group, and is identified by a number. To
-*drain* a group is to make it leave the job. In a job without replica groups, the group's name is
-the empty string.
+An *order* tells an agent (a node's `everstep run`) to kill, restart or end a group's workers. It
+travels over a link, which is the agent's numbered connection for that group. Orders go only to
+agents that have reported how they were started (core/status/node_news.py).
+
+In a job without replica groups, the group's name is the empty string.
 """
 
 import asyncio
@@ -35,27 +34,28 @@ class Orders:
         # What the agents have reported, and the links of each group.
         self.book = NodeBook()
         self._send = send
-        # The timer of `job_ended`.
-        self._sweep: asyncio.TimerHandle | None = None
-        # For each drained group, the timer of `watch_drain`.
-        self._drains: dict[str, asyncio.TimerHandle] = {}
+        self._job_ended_timer: asyncio.TimerHandle | None = None
+        self._drain_timers: dict[str, asyncio.TimerHandle] = {}
 
     def close(self) -> None:
-        while self._drains:
-            self._drains.popitem()[1].cancel()
-        if self._sweep is not None:
-            self._sweep.cancel()
+        while self._drain_timers:
+            _, timer = self._drain_timers.popitem()
+            timer.cancel()
+        if self._job_ended_timer is not None:
+            self._job_ended_timer.cancel()
 
-    def heard(self, link: int, news: NodeNews) -> None:
+    def on_news(self, link: int, news: NodeNews) -> None:
         """Record an agent's news. If its group hangs and its node is to blame, send it END_HUNG."""
         now = time.monotonic()
         self.book.heard(link, news, now)
         if news.stall is None or not news.stall.is_overdue:
             return
-        # If the group hangs, this is its name and the link of the node that is to blame.
         hung = self.book.link_of_hung(link, now)
-        if hung is not None and hung[1] == link:
-            self._send(Order(OrderKind.END_HUNG, hung[0]), [link])
+        if hung is None:
+            return
+        group, blamed_link = hung
+        if blamed_link == link:
+            self._send(Order(OrderKind.END_HUNG, group), [link])
 
     # ---- one group
 
@@ -65,11 +65,13 @@ class Orders:
         Raises LookupError if the group has no connected agent, or if steps may be lost and
         `is_forced` is not set.
         """
-        links = self._links_of(name)
+        links = self._require_links(name)
         if not is_forced:
             _check_that_others_hold_the_state(name, status)
         self._send(Order(OrderKind.KILL, name, "killed by `everstep kill`"), links[:1])
-        return f"{_named(name)}: SIGKILL is on its way, and counts as a failure like any other"
+        return (
+            f"{_display_name(name)}: SIGKILL is on its way, and counts as a failure like any other"
+        )
 
     def restart(self, name: str, status: Status, *, is_forced: bool) -> str:
         """Have the group's workers started again, whether they run or not.
@@ -82,16 +84,16 @@ class Orders:
         # An agent that has ended this group can still be reached over the link of another group.
         if not self.book.links_of(name) and (links := self.book.former_links_of(name)):
             self._send(Order(OrderKind.RESTART, name, why), links)
-            return f"{_named(name)}: starting again, with all restarts given back"
-        links = self._links_of(name)
+            return f"{_display_name(name)}: starting again, with all restarts given back"
+        links = self._require_links(name)
         if not is_forced:
             _check_that_others_hold_the_state(name, status)
         # A group that waits to join is killed at once: it has nothing to save, and might not react
         # to SIGTERM.
-        within_s = 0.0 if _is_outside(name, status) else None
+        kill_after_s = 0.0 if _holds_no_state(name, status) else None
         # One order is enough. When that node leaves the rendezvous round, the others restart too.
-        self._send(Order(OrderKind.RESTART, name, why, within_s), links[:1])
-        return f"{_named(name)}: ending, and starting again; this uses up no restart"
+        self._send(Order(OrderKind.RESTART, name, why, kill_after_s), links[:1])
+        return f"{_display_name(name)}: ending, and starting again; this uses up no restart"
 
     def drain_outsider(self, name: str, status: Status, grace_s: float) -> str | None:
         """End a group outside of the quorum, and return the answer for the operator.
@@ -101,32 +103,35 @@ class Orders:
         links = self.book.links_of(name)
         if not name or not links or name in _strangers(status):
             return None
-        order = Order(OrderKind.END, name, DRAINED, _short_s(status, grace_s))
+        order = Order(OrderKind.END, name, DRAINED, _outsider_grace_s(status, grace_s))
         self._send(order, links)
         return f"group {name} does not train now: it is ended, and not started again"
 
-    def watch_drain(self, name: str, look: Callable[[], Status | None], grace_s: float) -> None:
+    def end_if_drain_hangs(
+        self, name: str, get_status: Callable[[], Status | None], grace_s: float
+    ) -> None:
         """Start a timer that ends a drained member, if it is still there and holds no state.
 
         A group may hang while it follows the steps and still copies the state. It then drops out of
-        the quorum, and never reaches the step boundary at which it would leave. `look` returns the
-        job's current status.
+        the quorum, and never reaches the step boundary at which it would leave.
         """
         links = self.book.links_of(name)
 
         def end_if_it_lingers() -> None:
-            del self._drains[name]
-            status = look()
+            del self._drain_timers[name]
+            status = get_status()
             # Other links mean that the group has left, and was started again.
             if status is None or self.book.links_of(name) != links:
                 return
-            if _is_outside(name, status) and name not in _strangers(status):
+            if _holds_no_state(name, status) and name not in _strangers(status):
                 self._send(Order(OrderKind.END, name, DRAINED, 0.0), links)
 
-        if links and name not in self._drains:
-            self._drains[name] = asyncio.get_running_loop().call_later(grace_s, end_if_it_lingers)
+        if links and name not in self._drain_timers:
+            self._drain_timers[name] = asyncio.get_running_loop().call_later(
+                grace_s, end_if_it_lingers
+            )
 
-    def _links_of(self, name: str) -> list[int]:
+    def _require_links(self, name: str) -> list[int]:
         links = self.book.links_of(name)
         if links:
             return links
@@ -134,8 +139,8 @@ class Orders:
         if name in rows:
             command = as_entries(rows[name]["command"])["next"]
             raise LookupError(
-                f"the `everstep run` of {_named(name)} has ended. On its node or another, run: "
-                f"{command}"
+                f"the `everstep run` of {_display_name(name)} has ended. "
+                f"On its node or another, run: {command}"
             )
         known = ", ".join(filter(None, self.book.groups())) or "none"
         if not name:
@@ -155,29 +160,30 @@ class Orders:
         for name in self.book.groups():
             # A plain script has no Manager, so it will not end by itself. Agents report a step only
             # for such scripts. The workers of a job without replica groups are treated the same.
-            is_plain = status["agents"]["groups"][name]["step"] is not None or not name
-            if is_plain:
+            is_plain_script = status["agents"]["groups"][name]["step"] is not None or not name
+            if is_plain_script:
                 order = Order(OrderKind.END, name, STOPPED)
-            elif name in holders or (are_saving and not _is_outside(name, status)):
+            elif name in holders or (are_saving and not _holds_no_state(name, status)):
                 order = Order(OrderKind.LET_END, name, STOPPED)
             else:
-                order = Order(OrderKind.END, name, STOPPED, _short_s(status, grace_s))
+                order = Order(OrderKind.END, name, STOPPED, _outsider_grace_s(status, grace_s))
             self._send(order, self.book.links_of(name))
 
-    def job_ended(self, look: Callable[[], Status | None], grace_s: float) -> None:
+    def job_ended(self, get_status: Callable[[], Status | None], grace_s: float) -> None:
         """Start a timer that ends the groups which are still computing but hold no state.
 
         Such a group cannot hear that the job is over, and its agent would wait for it for ever. The
         timer fires before the grace period ends.
         """
         self.close()
-        # PATIENT_SHARE is the fraction of the grace period that a leaving group waits. The timer
-        # takes half of the rest.
+        # A leaving group waits for PATIENT_SHARE of the grace period. This is half of the rest.
         after_s = (1 - PATIENT_SHARE) * grace_s / 2
-        self._sweep = asyncio.get_running_loop().call_later(after_s, self._end_outsiders, look)
+        self._job_ended_timer = asyncio.get_running_loop().call_later(
+            after_s, self._end_outsiders, get_status
+        )
 
-    def _end_outsiders(self, look: Callable[[], Status | None]) -> None:
-        status = look()
+    def _end_outsiders(self, get_status: Callable[[], Status | None]) -> None:
+        status = get_status()
         if status is None or not status["ended"]:
             return
         for row in status["members"]:
@@ -186,11 +192,11 @@ class Orders:
                 self._send(Order(OrderKind.END, name, OUTLIVED, 0.0), self.book.links_of(name))
 
 
-def _named(name: str) -> str:
+def _display_name(name: str) -> str:
     return f"group {name}" if name else "the workers"
 
 
-def _short_s(status: Status, grace_s: float) -> float | None:
+def _outsider_grace_s(status: Status, grace_s: float) -> float | None:
     """Return the shortened time from SIGTERM to SIGKILL for a group outside of the quorum.
 
     Return None, which means the usual time, if there is no quorum, as after a restart of the
@@ -204,7 +210,7 @@ def _strangers(status: Status) -> set[str]:
     return {row["group"] for row in status["strangers"]}
 
 
-def _is_outside(name: str, status: Status) -> bool:
+def _holds_no_state(name: str, status: Status) -> bool:
     """Return whether the group is connected, and is known to hold no state."""
     rows = [row for row in status["members"] if row["replica_id"] == name and row["connected"]]
     return bool(rows) and not any(row["holds_state"] for row in rows)
@@ -223,7 +229,8 @@ def _check_that_others_hold_the_state(name: str, status: Status) -> None:
     )
     # The "missed" groups are those that the job waits for, because they may hold its state.
     may_hold_more = name in _strangers(status) | {row["group"] for row in status["missed"]}
-    if may_hold_more or (is_holder and not holders - {name}):
+    is_only_holder = is_holder and not holders - {name}
+    if may_hold_more or is_only_holder:
         raise LookupError(
             f"no other group that trains has the state of group {name}, so the steps since the "
             "newest checkpoint may be lost. If you mean that, add --force"

@@ -10,7 +10,7 @@ import itertools
 import logging
 import secrets
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -47,12 +47,20 @@ if TYPE_CHECKING:
 # The maximum number of rendezvous, over all jobs.
 GROUPS_MAX = 20_000
 # The timeout for agents to answer a request for their workers' logs.
-LOGS_S = 5.0
+LOGS_TIMEOUT_S = 5.0
 LOGS_NODES_MAX = 16
 
 Rendezvous = Job[RendezvousMachine]
 
 log = logging.getLogger("everstep.lighthouse")
+
+
+class _SharedByGroups(NamedTuple):
+    """What the rendezvous of all groups of one job share."""
+
+    exclusions: Exclusions
+    # These are the groups that lack nodes.
+    vacancies: Vacancies
 
 
 class RendezvousServer:
@@ -64,38 +72,36 @@ class RendezvousServer:
     def __init__(self, settings: LighthouseSettings, jobs: "Jobs") -> None:
         self._settings = settings
         self._jobs = jobs
-        self._links: LinkServer | None = None
+        self._server: LinkServer | None = None
         # The job of each open link, by the link's number.
         self._job_of: dict[int, str] = {}
         # The rendezvous of each link that has sent NodeHello.
         self._rendezvous_of: dict[int, Rendezvous] = {}
         # Every rendezvous, by job and group.
-        self._open: dict[tuple[str, str], Rendezvous] = {}
-        # For each job, what the rendezvous of all its groups share: the nodes that are excluded,
-        # and the groups that lack nodes (*vacancies*).
-        self._shared: dict[str, tuple[Exclusions, Vacancies]] = {}
-        # For each link, the workers that its agent reported last.
-        self._running: dict[int, WorkersRunning] = {}
+        self._by_job_and_group: dict[tuple[str, str], Rendezvous] = {}
+        self._shared: dict[str, _SharedByGroups] = {}
+        # The last report of each link's agent.
+        self._worker_reports: dict[int, WorkersRunning] = {}
         # The requests for logs that are not answered yet, by link and number of the request.
-        self._logs: dict[tuple[int, int], asyncio.Future[str]] = {}
+        self._pending_logs: dict[tuple[int, int], asyncio.Future[str]] = {}
         self._numbers = itertools.count()
 
     def attach(self, links: LinkServer) -> None:
-        self._links = links
+        self._server = links
 
     def close(self) -> None:
         """Stop every state machine."""
-        for rendezvous in self._open.values():
+        for rendezvous in self._by_job_and_group.values():
             rendezvous.stop()
-        self._open.clear()
+        self._by_job_and_group.clear()
         self._rendezvous_of.clear()
         self._job_of.clear()
 
     def status(self, job_id: str) -> dict[str, object]:
         """Return the status of the job's rendezvous, by group."""
         return {
-            name: opened.machine.status()
-            for (job, name), opened in self._open.items()
+            name: rendezvous.machine.status()
+            for (job, name), rendezvous in self._by_job_and_group.items()
             if job == job_id
         }
 
@@ -103,8 +109,7 @@ class RendezvousServer:
         """Return the job's excluded nodes, each with the reason."""
         if job_id not in self._shared:
             return {}
-        exclusions, _ = self._shared[job_id]
-        return {node.machine: node.reason for node in exclusions.nodes}
+        return {node.machine: node.reason for node in self._shared[job_id].exclusions.nodes}
 
     def admit_node(self, job_id: str, node: str) -> None:
         """Let an excluded node join again. Raises LookupError if it is not excluded."""
@@ -114,12 +119,11 @@ class RendezvousServer:
                 f"node {node!r} of job {job_id!r} is not excluded; "
                 f"excluded are: {', '.join(excluded) or 'none'}"
             )
-        for (job, _), rendezvous in list(self._open.items()):
+        for (job, _), rendezvous in list(self._by_job_and_group.items()):
             if job == job_id:
                 rendezvous.receive(AdmitNode(node))
         # Lift the exclusion here too, since the job may have no rendezvous left to do it.
-        exclusions, _ = self._shared[job_id]
-        exclusions.admit(node)
+        self._shared[job_id].exclusions.admit(node)
 
     def stop_seating(self, job_id: str, why: str) -> bool:
         """Tell the nodes of `--replica-groups auto` of a stop. Return False if there are none.
@@ -128,7 +132,7 @@ class RendezvousServer:
         """
         seating = [
             rendezvous
-            for (job, _), rendezvous in self._open.items()
+            for (job, _), rendezvous in self._by_job_and_group.items()
             if job == job_id and rendezvous.machine.is_seating
         ]
         for rendezvous in seating:
@@ -140,23 +144,24 @@ class RendezvousServer:
 
         Raises LookupError if no agent of the group is connected.
         """
-        rendezvous = self._open.get((job_id, group))
+        rendezvous = self._by_job_and_group.get((job_id, group))
         if rendezvous is None or not rendezvous.open_links:
             raise LookupError(f"no agent of group {group!r} is connected: look on its node")
-        assert self._links is not None
+        assert self._server is not None
         number = next(self._numbers)
         loop = asyncio.get_running_loop()
-        asked = {
+        replies = {
             (link, number): loop.create_future()
             for link in [*rendezvous.open_links][:LOGS_NODES_MAX]
         }
-        self._logs |= asked
-        self._links.send(ShowLogs(number), [link for link, _ in asked])
-        await asyncio.wait(asked.values(), timeout=LOGS_S)
-        for key in asked:
-            self._logs.pop(key, None)
+        self._pending_logs |= replies
+        self._server.send(ShowLogs(number), [link for link, _ in replies])
+        await asyncio.wait(replies.values(), timeout=LOGS_TIMEOUT_S)
+        for key in replies:
+            self._pending_logs.pop(key, None)
         return "\n\n".join(
-            it.result() if it.done() else "an agent has not answered" for it in asked.values()
+            reply.result() if reply.done() else "an agent has not answered"
+            for reply in replies.values()
         )
 
     def forget(self, job_id: str) -> None:
@@ -166,14 +171,14 @@ class RendezvousServer:
     def has_nodes(self, job_id: str) -> bool:
         return job_id in self._job_of.values()
 
-    def running(self, job_id: str) -> list[LinkMessage]:
+    def last_worker_reports(self, job_id: str) -> list[LinkMessage]:
         """Return the agents' last reports of their workers, for a job that starts anew.
 
         The agents do not send these reports again.
         """
         return [
-            LinkMessage(link, said)
-            for link, said in self._running.items()
+            LinkMessage(link, report)
+            for link, report in self._worker_reports.items()
             if self._job_of.get(link) == job_id
         ]
 
@@ -189,34 +194,26 @@ class RendezvousServer:
         rendezvous = self._rendezvous_of.get(link)
         if rendezvous is None:
             if not isinstance(message, NodeHello):
-                self._end(link, f"{type(message).__name__} before NodeHello")
+                self._close_link(link, f"{type(message).__name__} before NodeHello")
                 return
-            found = self._find(self._job_of[link], message.group)
-            if isinstance(found, str):
-                self._end(link, found)
+            rendezvous = self._register(link, message)
+            if rendezvous is None:
                 return
-            rendezvous = self._rendezvous_of[link] = found
-            # `open_links` is a dict that serves as an ordered set.
-            rendezvous.open_links[link] = None
-            # Register the agent with the job before it has workers, so that it gets each Incident,
-            # a line that every node writes into its log.
-            self._hear_agent(link, WorkersRunning(()))
-            self._jobs.orders(self._job_of[link]).book.came(link, message.group, message.node)
         elif (
             isinstance(message, NodeHello)
-            and self._open.get((self._job_of[link], message.group)) is not rendezvous
+            and self._by_job_and_group.get((self._job_of[link], message.group)) is not rendezvous
         ):
-            self._end(link, "a link is for one group")
+            self._close_link(link, "a link is for one group")
             return
         if isinstance(message, LogsShown):
-            asked = self._logs.pop((link, message.number), None)
-            if asked is not None:
-                asked.set_result(message.text)
+            reply = self._pending_logs.pop((link, message.number), None)
+            if reply is not None:
+                reply.set_result(message.text)
             return
         if isinstance(message, NodeHeartbeat) and message.news is not None:
-            self._jobs.orders(self._job_of[link]).heard(link, message.news)
+            self._jobs.orders(self._job_of[link]).on_news(link, message.news)
         if isinstance(message, FromAgent):
-            self._hear_agent(link, message)
+            self._pass_to_job(link, message)
             return
         if isinstance(message, CloseRendezvous) and message.exit_code is None:
             # An agent of release 0.2.0 sends the exit code only within the text of `reason`.
@@ -224,38 +221,53 @@ class RendezvousServer:
             message = msgspec.structs.replace(message, exit_code=code)
         rendezvous.receive(NodeMessage(link, message))
 
-    def _hear_agent(self, link: int, message: FromAgent) -> None:
+    def _register(self, link: int, hello: NodeHello) -> "Rendezvous | None":
+        """Add a link to the rendezvous that it names, or else close the link and return None."""
+        rendezvous_or_refusal = self._find_or_start(self._job_of[link], hello.group)
+        if isinstance(rendezvous_or_refusal, str):
+            self._close_link(link, rendezvous_or_refusal)
+            return None
+        rendezvous = self._rendezvous_of[link] = rendezvous_or_refusal
+        # `open_links` is a dict that serves as an ordered set.
+        rendezvous.open_links[link] = None
+        # Register the agent with the job before it has workers, so that it gets each Incident, a
+        # line that every node writes into its log.
+        self._pass_to_job(link, WorkersRunning(()))
+        self._jobs.orders(self._job_of[link]).book.came(link, hello.group, hello.node)
+        return rendezvous
+
+    def _pass_to_job(self, link: int, message: FromAgent) -> None:
         if isinstance(message, WorkersRunning):
-            self._running[link] = message
-        self._jobs.agent(self._job_of[link], LinkMessage(link, message))
+            self._worker_reports[link] = message
+        self._jobs.on_agent_event(self._job_of[link], LinkMessage(link, message))
 
     def closed(self, link: int, detail: str) -> None:
         job_id = self._job_of.pop(link, None)
-        if self._running.pop(link, None) is not None and job_id is not None:
-            self._jobs.agent(job_id, LinkClosed(link))
+        if self._worker_reports.pop(link, None) is not None and job_id is not None:
+            self._jobs.on_agent_event(job_id, LinkClosed(link))
             self._jobs.orders(job_id).book.gone(link)
         rendezvous = self._rendezvous_of.pop(link, None)
         if rendezvous is not None:
             rendezvous.open_links.pop(link, None)
             rendezvous.receive(LinkClosed(link, detail))
 
-    def _end(self, link: int, reason: str) -> None:
-        assert self._links is not None
-        self._links.close_link(link, reason)
+    def _close_link(self, link: int, reason: str) -> None:
+        assert self._server is not None
+        self._server.close_link(link, reason)
 
     # ---- machines
 
-    def _find(self, job_id: str, group: str) -> "Rendezvous | str":
+    def _find_or_start(self, job_id: str, group: str) -> "Rendezvous | str":
         """Return the group's rendezvous, and start it if need be.
 
         If the rendezvous cannot be started, return the reason as a string.
         """
-        found = self._open.get((job_id, group))
+        found = self._by_job_and_group.get((job_id, group))
         if found is not None:
             return found
         if len(group) > REPLICA_ID_CHARS_MAX or not group.isprintable():
             return f"a group's name has at most {REPLICA_ID_CHARS_MAX} printable characters"
-        if len(self._open) >= GROUPS_MAX and not self._make_room():
+        if len(self._by_job_and_group) >= GROUPS_MAX and not self._drop_idle_rendezvous():
             return f"the lighthouse serves {GROUPS_MAX} rendezvous, its limit"
         config = RendezvousConfig(
             group=group,
@@ -264,29 +276,27 @@ class RendezvousServer:
             heartbeat_timeout_s=self._settings.node_timeout_s,
             link_grace_s=self._settings.link_grace_s,
         )
-        # `returned_at` is when this lighthouse restored the job from its saved record. Nodes that
-        # are alive reconnect within seconds of that, so the rendezvous waits for them. A group
-        # whose first node connects later has no others to wait for, unless that node names an
-        # earlier rendezvous round.
-        returned_at = self._jobs.returned_at.get(job_id)
-        if returned_at is not None and time.monotonic() < returned_at + config.return_timeout_s:
+        # If this lighthouse has just restored the job from its record, the nodes that are alive
+        # reconnect within seconds, so the rendezvous waits for them. A group whose first node
+        # connects later has no others to wait for, unless that node names an earlier round.
+        restored_at = self._jobs.restored_at.get(job_id)
+        if restored_at is not None and time.monotonic() < restored_at + config.return_timeout_s:
             config = msgspec.structs.replace(config, has_run_before=True)
-        assert self._links is not None
-        shared = self._shared.setdefault(job_id, (Exclusions(), Vacancies()))
+        assert self._server is not None
+        shared = self._shared.setdefault(job_id, _SharedByGroups(Exclusions(), Vacancies()))
         publish = functools.partial(self._jobs.streams.publish, job_id)
-        opened = Job(
-            job_id, RendezvousMachine(config, *shared), self._links, self._crashed, publish
-        )
-        self._open[job_id, group] = opened
-        opened.start()
-        return opened
+        machine = RendezvousMachine(config, shared.exclusions, shared.vacancies)
+        rendezvous = Job(job_id, machine, self._server, self._crashed, publish)
+        self._by_job_and_group[job_id, group] = rendezvous
+        rendezvous.start()
+        return rendezvous
 
-    def _make_room(self) -> bool:
+    def _drop_idle_rendezvous(self) -> bool:
         """Drop one idle rendezvous that has no links, and return False if there is none."""
-        for key, rendezvous in self._open.items():
+        for key, rendezvous in self._by_job_and_group.items():
             if not rendezvous.open_links and rendezvous.machine.is_idle:
                 rendezvous.stop()
-                del self._open[key]
+                del self._by_job_and_group[key]
                 return True
         return False
 
@@ -296,7 +306,9 @@ class RendezvousServer:
         It starts anew when its nodes connect again and say which round they are in.
         """
         log.error("a rendezvous crashed job=%r; it starts anew", rendezvous.job_id, exc_info=error)
-        self._open = {key: opened for key, opened in self._open.items() if opened is not rendezvous}
+        self._by_job_and_group = {
+            key: other for key, other in self._by_job_and_group.items() if other is not rendezvous
+        }
         for link in list(rendezvous.open_links):
             self._rendezvous_of.pop(link, None)
-            self._end(link, "the lighthouse met a bug in this rendezvous; it starts anew")
+            self._close_link(link, "the lighthouse met a bug in this rendezvous; it starts anew")

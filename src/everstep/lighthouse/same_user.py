@@ -17,6 +17,9 @@ from everstep.settings.config import is_loopback
 
 # This is how /proc/net/tcp writes the state of an open connection.
 ESTABLISHED = "01"
+# These are columns of that file. The slice is a socket's address, its peer's address and its state.
+ADDRESSES_AND_STATE = slice(1, 4)
+OWNER_UID = 7
 
 
 def is_of_this_user(request: web.Request) -> bool:
@@ -28,19 +31,28 @@ def is_of_this_user(request: web.Request) -> bool:
     # If another agent relays the connection, the socket is that agent's, and the client is unknown.
     if isinstance(request.protocol, Connection) and request.protocol.is_relayed:
         return False
-    theirs = request.transport.get_extra_info("peername")
-    ours = request.transport.get_extra_info("sockname")
-    if not theirs or not is_loopback(theirs[0]):
+    client_address = request.transport.get_extra_info("peername")
+    server_address = request.transport.get_extra_info("sockname")
+    if not client_address:
+        return False
+    client_host, client_port, *_ = client_address
+    if not is_loopback(client_host):
         return False
     try:
-        table = Path("/proc/net/tcp6" if ":" in theirs[0] else "/proc/net/tcp").read_text()
+        table = Path("/proc/net/tcp6" if ":" in client_host else "/proc/net/tcp").read_text()
     except OSError:
         return False
-    # Fields 1 to 3 of a line are the socket's address, its peer's address and its state. Field 7
-    # is the user who owns it.
-    wanted = [_as_in_table(*theirs[:2]), _as_in_table(*ours[:2]), ESTABLISHED]
-    sockets = (line.split() for line in table.splitlines())
-    return any(fields[1:4] == wanted and fields[7] == str(os.getuid()) for fields in sockets)
+    server_host, server_port, *_ = server_address
+    client_socket = [
+        _as_in_table(client_host, client_port),
+        _as_in_table(server_host, server_port),
+        ESTABLISHED,
+    ]
+    rows = (line.split() for line in table.splitlines())
+    return any(
+        row[ADDRESSES_AND_STATE] == client_socket and row[OWNER_UID] == str(os.getuid())
+        for row in rows
+    )
 
 
 def _names_loopback(host: str) -> bool:

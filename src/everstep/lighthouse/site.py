@@ -4,7 +4,7 @@
     /api/v1/watch?job=NAME     a summary of the job about once a second; without `job`, of all jobs
 
 However many pages are open, each job's summary is built at most once a second. Building takes at
-most BUILD_SHARE of one core, so with very many groups the pages are updated less often.
+most CPU_SHARE_MAX of one core, so with very many groups the pages are updated less often.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from everstep.lighthouse.event_stream import open_stream, write
 from everstep.lighthouse.jobs import Jobs
 
 INTERVAL_S = 1.0
-BUILD_SHARE = 0.01
+CPU_SHARE_MAX = 0.01
 # The page shows at most this many groups of one job, those in trouble first.
 ROWS_MAX = 100
 JOBS_MAX = 100
@@ -46,12 +46,12 @@ class Site:
         folder = resources.files("everstep.lighthouse") / "page"
         self._files = {name: (folder / name).read_bytes() for name in FILES}
         # How many pages watch each job. The key "" stands for the list of all jobs.
-        self._watched: collections.Counter[str] = collections.Counter()
+        self._readers: collections.Counter[str] = collections.Counter()
         # The newest summary for each of these keys, in JSON.
-        self._newest: dict[str, bytes] = {}
-        # The streams wait for this future, which is resolved when the summaries are rebuilt.
-        self._news: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._task: asyncio.Task[None] | None = None
+        self._summaries: dict[str, bytes] = {}
+        # The streams wait for this future.
+        self._next_rebuild: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._rebuild_task: asyncio.Task[None] | None = None
         self._is_closed = False
 
     def add_to(self, app: web.Application) -> None:
@@ -62,9 +62,9 @@ class Site:
     async def close(self) -> None:
         """End every stream."""
         self._is_closed = True
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait({self._task})
+        if self._rebuild_task is not None:
+            self._rebuild_task.cancel()
+            await asyncio.wait({self._rebuild_task})
 
     async def _page(self, request: web.Request) -> web.Response:
         name = request.match_info.get("file", "page.html")
@@ -72,25 +72,22 @@ class Site:
             body=self._files[name], content_type=FILES[name], charset="utf-8", headers=HEADERS
         )
 
-    def report(self, summary: Mapping[str, object], words: Mapping[str, str]) -> str:
+    def report(self, summary: Mapping[str, object], last_words: Mapping[str, str]) -> str:
         """Return a snapshot of one job's page, as a single HTML file that needs no lighthouse.
 
-        `words` has each group's *last words*: the stack traces of its last failure.
+        `last_words` has the stack traces of each group's last failure.
         """
         page, script, style = (self._files[name].decode() for name in FILES)
+        data = msgspec.json.encode({"summary": summary, "words": last_words}).decode()
         # With "<" escaped, no text from a training script can end the element that holds the data.
-        told = (
-            msgspec.json.encode({"summary": summary, "words": words})
-            .decode()
-            .replace("<", "\\u003c")
-        )
+        data = data.replace("<", "\\u003c")
         page = page.replace(
             "<title>Everstep</title>", f"<title>{html.escape(str(summary['job']))}</title>"
         )
         page = page.replace('<link rel="stylesheet" href="/page.css">', f"<style>{style}</style>")
         page = page.replace('    <script src="/page.js" defer></script>\n', "")
         scripts = (
-            f'<script type="application/json" id="report">{told}</script><script>{script}</script>'
+            f'<script type="application/json" id="report">{data}</script><script>{script}</script>'
         )
         return page.replace("</body>", f"{scripts}</body>")
 
@@ -103,59 +100,61 @@ class Site:
         shows its buttons.
         """
         job_id = request.query.get("job", "")
-        if self._watched.total() >= READERS_MAX:
+        if self._readers.total() >= READERS_MAX:
             raise web.HTTPServiceUnavailable(
                 text=f"{READERS_MAX} pages are open; this is the limit\n"
             )
         response = await open_stream(request)
-        self._watched[job_id] += 1
+        self._readers[job_id] += 1
         try:
             access = msgspec.json.encode({"may_operate": may_operate})
             await write(response, b"event: access\ndata: %s\n\n" % access)
             while not self._is_closed:
-                if job_id not in self._newest:
-                    self._newest[job_id] = self._build(job_id)
-                if self._task is None or self._task.done():
-                    self._news = asyncio.get_running_loop().create_future()
-                    self._task = asyncio.get_running_loop().create_task(self._keep_fresh())
-                news = self._news
-                await write(response, b"data: %s\n\n" % self._newest[job_id])
+                if job_id not in self._summaries:
+                    self._summaries[job_id] = self._build(job_id)
+                if self._rebuild_task is None or self._rebuild_task.done():
+                    self._next_rebuild = asyncio.get_running_loop().create_future()
+                    self._rebuild_task = asyncio.get_running_loop().create_task(
+                        self._rebuild_periodically()
+                    )
+                rebuild = self._next_rebuild
+                await write(response, b"data: %s\n\n" % self._summaries[job_id])
                 # All streams share this future, so cancelling one stream must not cancel it.
-                await asyncio.shield(news)
+                await asyncio.shield(rebuild)
         except (ConnectionError, asyncio.TimeoutError):
             # The reader went away, or does not read.
             pass
         finally:
-            self._watched[job_id] -= 1
-            if not self._watched[job_id]:
-                del self._watched[job_id]
-                self._newest.pop(job_id, None)
+            self._readers[job_id] -= 1
+            if not self._readers[job_id]:
+                del self._readers[job_id]
+                self._summaries.pop(job_id, None)
         return response
 
-    async def _keep_fresh(self) -> None:
+    async def _rebuild_periodically(self) -> None:
         """Periodically rebuild the summaries and wake the streams, while any page is open."""
         took_s = 0.0
         try:
-            while self._watched:
-                await asyncio.sleep(max(INTERVAL_S, took_s / BUILD_SHARE))
+            while self._readers:
+                await asyncio.sleep(max(INTERVAL_S, took_s / CPU_SHARE_MAX))
                 began_at = time.thread_time()
-                self._newest = {job_id: self._build(job_id) for job_id in self._watched}
+                self._summaries = {job_id: self._build(job_id) for job_id in self._readers}
                 took_s = time.thread_time() - began_at
-                news = self._news
-                self._news = asyncio.get_running_loop().create_future()
-                news.set_result(None)
+                rebuild = self._next_rebuild
+                self._next_rebuild = asyncio.get_running_loop().create_future()
+                rebuild.set_result(None)
         finally:
             # Wake the streams that still wait. They end if the site is closed, and otherwise they
             # start this task anew.
-            self._news.set_result(None)
+            self._next_rebuild.set_result(None)
 
     def _build(self, job_id: str) -> bytes:
         """Return the job's summary in JSON, or for "" the list of all jobs."""
         if job_id:
             return msgspec.json.encode(self._jobs.summary(job_id, ROWS_MAX))
         names = self._jobs.names()
-        # The list shows no single groups, so each summary has 0 rows.
-        jobs = [self._jobs.summary(name, 0) for name in names[:JOBS_MAX]]
+        # The list shows no single groups.
+        jobs = [self._jobs.summary(name, rows_max=0) for name in names[:JOBS_MAX]]
         return msgspec.json.encode(
             {"jobs": [job for job in jobs if job is not None], "count": len(names)}
         )

@@ -1,6 +1,7 @@
 """The handshake, in which the lighthouse and a client prove that they know the job token.
 
-The *job token* is the job's shared secret. A *link* is a client's WebSocket to the lighthouse.
+The token is the job's shared secret. These are the first frames on a client's WebSocket:
+
     server   Challenge(version, nonce, wants_token)
     client   Answer(version, nonce, job_id, role, mac)
     server   Accepted(mac) or Refused(code, detail)
@@ -35,8 +36,8 @@ ROLES = ("member", "node")
 ROLE_CHARS_SHOWN = 40
 
 # Each side signs its own label, so that the proof of one side cannot serve as that of the other.
-_CLIENT = "everstep link client"
-_SERVER = "everstep link server"
+_CLIENT_LABEL = "everstep link client"
+_SERVER_LABEL = "everstep link server"
 
 
 class Challenge(msgspec.Struct, frozen=True, tag="challenge"):
@@ -102,7 +103,7 @@ def http_key(token: bytes, scope: str) -> str:
     return sign(token, "everstep http", scope)
 
 
-def admits(token: bytes | None, bearer: str, scope: str) -> bool:
+def is_authorized(token: bytes | None, bearer: str, scope: str) -> bool:
     """Return whether `bearer` (the token, or an `http_key`) allows requests of this scope."""
     if token is None:
         return True
@@ -111,10 +112,10 @@ def admits(token: bytes | None, bearer: str, scope: str) -> bool:
     if scope == "read":
         accepted.append(http_key(token, "read").encode())
     # `any` would stop at the first match. `sum` compares all, so the timing reveals nothing.
-    return sum(hmac.compare_digest(given, right) for right in accepted) > 0
+    return sum(hmac.compare_digest(given, key) for key in accepted) > 0
 
 
-def refused(token: bytes | None) -> LighthouseRefused:
+def bad_token_error(token: bytes | None) -> LighthouseRefused:
     """Return the error for a client whose request the lighthouse has answered with status 401."""
     return LighthouseRefused(
         RefusalCode.BAD_TOKEN, _TOKEN_MISSING if token is None else _TOKEN_WRONG
@@ -124,15 +125,15 @@ def refused(token: bytes | None) -> LighthouseRefused:
 # ---- server
 
 
-def challenge(token: bytes | None) -> Challenge:
+def make_challenge(token: bytes | None) -> Challenge:
     return Challenge(PROTOCOL_VERSION, secrets.token_bytes(NONCE_BYTES), token is not None)
 
 
-def judge(token: bytes | None, asked: Challenge, answer: Answer) -> Accepted | Refused:
+def check_answer(token: bytes | None, challenge: Challenge, answer: Answer) -> Accepted | Refused:
     """Check a client's Answer to our challenge."""
-    if not are_compatible(answer.version, asked.version):
+    if not are_compatible(answer.version, challenge.version):
         detail = (
-            f"the lighthouse speaks protocol version {asked.version}, "
+            f"the lighthouse speaks protocol version {challenge.version}, "
             f"the client version {answer.version}: "
             "their releases of everstep may be one apart at most; upgrade the older one"
         )
@@ -140,7 +141,7 @@ def judge(token: bytes | None, asked: Challenge, answer: Answer) -> Accepted | R
     if token is not None:
         if not answer.mac:
             return Refused(RefusalCode.BAD_TOKEN, _TOKEN_MISSING)
-        if not verify(token, answer.mac, *_signed(_CLIENT, asked, answer)):
+        if not verify(token, answer.mac, *_signed_parts(_CLIENT_LABEL, challenge, answer)):
             return Refused(RefusalCode.BAD_TOKEN, _TOKEN_WRONG)
     if len(answer.nonce) != NONCE_BYTES:
         return Refused(
@@ -159,35 +160,37 @@ def judge(token: bytes | None, asked: Challenge, answer: Answer) -> Accepted | R
             "check EVERSTEP_JOB_ID"
         )
         return Refused(RefusalCode.WRONG_JOB, detail)
-    return Accepted(sign(token, *_signed(_SERVER, asked, answer)) if token is not None else "")
+    return Accepted(
+        sign(token, *_signed_parts(_SERVER_LABEL, challenge, answer)) if token is not None else ""
+    )
 
 
 # ---- client
 
 
-def answer(asked: Challenge, credentials: Credentials) -> Answer:
+def make_answer(challenge: Challenge, credentials: Credentials) -> Answer:
     """Make the client's Answer. Raises LighthouseRefused if only the client has a token."""
-    if credentials.token is not None and not asked.wants_token:
+    if credentials.token is not None and not challenge.wants_token:
         raise LighthouseRefused(RefusalCode.BAD_TOKEN, _SERVER_HAS_NO_TOKEN)
-    draft = Answer(
+    unsigned = Answer(
         credentials.version, secrets.token_bytes(NONCE_BYTES), credentials.job_id, credentials.role
     )
     if credentials.token is None:
-        return draft
+        return unsigned
     return msgspec.structs.replace(
-        draft, mac=sign(credentials.token, *_signed(_CLIENT, asked, draft))
+        unsigned, mac=sign(credentials.token, *_signed_parts(_CLIENT_LABEL, challenge, unsigned))
     )
 
 
-def confirm(
-    verdict: Accepted | Refused, asked: Challenge, mine: Answer, credentials: Credentials
+def check_verdict(
+    verdict: Accepted | Refused, challenge: Challenge, answer: Answer, credentials: Credentials
 ) -> None:
     """Raise LighthouseRefused if the server has refused the client, or if its MAC is wrong."""
     if isinstance(verdict, Refused):
         raise LighthouseRefused(verdict.code, verdict.detail)
     if credentials.token is None:
         return
-    if not verify(credentials.token, verdict.mac, *_signed(_SERVER, asked, mine)):
+    if not verify(credentials.token, verdict.mac, *_signed_parts(_SERVER_LABEL, challenge, answer)):
         raise LighthouseRefused(RefusalCode.BAD_TOKEN, _SERVER_UNPROVEN)
 
 
@@ -205,9 +208,9 @@ decode_from_client = partial(
 )
 
 
-def _signed(label: str, asked: Challenge, given: Answer) -> tuple[str | bytes, ...]:
+def _signed_parts(label: str, challenge: Challenge, answer: Answer) -> tuple[str | bytes, ...]:
     """Return the parts that the MAC of the side with this label covers."""
-    return (label, str(given.version), asked.nonce, given.nonce, given.job_id, given.role)
+    return (label, str(answer.version), challenge.nonce, answer.nonce, answer.job_id, answer.role)
 
 
 _TOKEN_MISSING = (

@@ -24,9 +24,16 @@ from everstep.core.rendezvous.node_messages import NodeRefused
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.link import auth, codec
-from everstep.link.dial import CLOSE_S, CONNECT_S, LinkTarget, dial, trust, why
+from everstep.link.dial import (
+    CLOSE_TIMEOUT_S,
+    CONNECT_TIMEOUT_S,
+    LinkTarget,
+    client_tls_context,
+    describe_error,
+    dial,
+)
 from everstep.net import fork_guard
-from everstep.net.peer_auth import tune
+from everstep.net.peer_auth import set_tcp_options
 
 # The pause between connection attempts begins at RETRY_FIRST_S and doubles up to RETRY_MAX_S.
 RETRY_FIRST_S = 0.02
@@ -35,15 +42,15 @@ RETRY_MAX_S = 2.0
 # to handle a failure at once.
 RETRY_MAX_OF_SEVERAL_S = 0.25
 # After a link that has lived this long, the pauses begin at RETRY_FIRST_S again.
-STABLE_S = 1.0
+STABLE_LINK_S = 1.0
 # The minimum timeout of one connection attempt, so that we learn why it fails. The overall connect
 # timeout may be exceeded by this much.
-LAST_DIAL_S = 1.0
+DIAL_TIMEOUT_MIN_S = 1.0
 QUEUE_MESSAGES_MAX = 1024
 URLS_MAX = 16
 # A warning is logged after this long without a link. The delay gives a lighthouse that starts
 # together with this process the time to begin listening.
-SAY_AFTER_S = 2.0
+WARN_AFTER_S = 2.0
 
 log = logging.getLogger("everstep.link")
 
@@ -96,25 +103,22 @@ class LinkClient(Generic[MessageT]):
         # The frames that wait to be sent. Each link has its own outbox, and None means no link.
         self._outbox: collections.deque[bytes] | None = None
         # To end the open link, set the result of this future to the reason.
-        self._ending: asyncio.Future[str] | None = None
-        self._was_open = False
+        self._end_reason: asyncio.Future[str] | None = None
+        self._has_ever_opened = False
         # True once the lighthouse has refused our protocol version. The client keeps trying.
         self.waits_for_upgrade = False
-        # True if the last message was a refusal. The handler reports that, so the disconnect that
-        # follows is not logged.
-        self._is_refused = False
-        # This is set when the first link is open, or when there will never be one.
-        self._first = threading.Event()
+        # The handler reports a refusal, so the disconnect that follows it is not logged.
+        self._last_message_was_refusal = False
+        self._opened_or_gave_up = threading.Event()
         self._error: Exception | None = None
         self._last_reason = ""
-        # When to log a warning if the lost link has not reopened.
-        self._say_lost_at: float | None = None
-        self._has_said_lost = False
+        self._warn_of_loss_at: float | None = None
+        self._has_warned_of_loss = False
         self._thread: threading.Thread | None = None
         self._selector: selectors.BaseSelector | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._wake = asyncio.Event()
-        self._connecting: asyncio.Task[None] | None = None
+        self._wake_writer = asyncio.Event()
+        self._connect_task: asyncio.Task[None] | None = None
         self._is_stopping = False
         # The descriptor of the socket of the link that was opened last, or -1.
         self._fd = -1
@@ -145,10 +149,10 @@ class LinkClient(Generic[MessageT]):
 
     def wait_open(self, timeout_s: float) -> bool:
         """Return whether a link opened within `timeout_s`. Raises if the client has given up."""
-        self._first.wait(timeout_s)
+        self._opened_or_gave_up.wait(timeout_s)
         if self._error is not None:
             raise self._error
-        return self._was_open
+        return self._has_ever_opened
 
     @property
     def is_open(self) -> bool:
@@ -163,10 +167,10 @@ class LinkClient(Generic[MessageT]):
         if len(outbox) >= QUEUE_MESSAGES_MAX:
             self._outbox = None
             reason = f"{QUEUE_MESSAGES_MAX} messages wait already: the lighthouse does not read"
-            self.call(lambda: self._end_link(reason))
+            self.call(lambda: self._request_link_end(reason))
             return reason
         outbox.append(frame)
-        self.call(self._wake.set)
+        self.call(self._wake_writer.set)
         return ""
 
     def close(self, goodbye: Goodbye | None = None, timeout_s: float = 2.0) -> bool:
@@ -183,8 +187,8 @@ class LinkClient(Generic[MessageT]):
         if not self._thread.is_alive():
             return True
         log.warning("link cut: it did not close in time")
-        self.call(self._cancel)
-        self._thread.join(CLOSE_S)
+        self.call(self._cancel_all_tasks)
+        self._thread.join(CLOSE_TIMEOUT_S)
         return False
 
     # ---- the link's thread
@@ -198,8 +202,8 @@ class LinkClient(Generic[MessageT]):
         unguard = fork_guard.guard(self._fds)
         try:
             self._handler.on_start(self._loop)
-            self._connecting = asyncio.ensure_future(self._keep_connected())
-            await self._connecting
+            self._connect_task = asyncio.ensure_future(self._keep_connected())
+            await self._connect_task
         except asyncio.CancelledError:
             if not self._is_stopping:
                 raise
@@ -207,7 +211,7 @@ class LinkClient(Generic[MessageT]):
             self._fail(error)
         finally:
             unguard()
-            self._first.set()
+            self._opened_or_gave_up.set()
 
     def _thread_main(self) -> None:
         assert self._loop is not None
@@ -219,40 +223,42 @@ class LinkClient(Generic[MessageT]):
             self._fail(error)
         finally:
             # The handler may have left tasks of its own on the loop.
-            if left := asyncio.all_tasks(self._loop):
-                self._cancel()
-                self._loop.run_until_complete(asyncio.wait(left))
+            if leftover_tasks := asyncio.all_tasks(self._loop):
+                self._cancel_all_tasks()
+                self._loop.run_until_complete(asyncio.wait(leftover_tasks))
             self._loop.close()
 
     def _fail(self, error: Exception) -> None:
         self._error = error
-        self._first.set()
+        self._opened_or_gave_up.set()
         self._handler.on_failed(error)
 
     async def _keep_connected(self) -> None:
         """Connect, and reconnect whenever the link ends. This raises only before the first link."""
         give_up_at = time.monotonic() + self._target.connect_timeout_s
-        say_at = min(give_up_at, time.monotonic() + SAY_AFTER_S)
-        delay = RETRY_FIRST_S
-        delay_max = RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
-        # `trust` returns None unless `tls_ca` is set. True then selects the default TLS checks.
-        connector = aiohttp.TCPConnector(ssl=trust(self._target) or True, force_close=True)
+        warn_at = min(give_up_at, time.monotonic() + WARN_AFTER_S)
+        backoff_s = RETRY_FIRST_S
+        backoff_max_s = RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
+        # Without a context of ours, True selects the default TLS checks.
+        connector = aiohttp.TCPConnector(
+            ssl=client_tls_context(self._target) or True, force_close=True
+        )
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
             while not self._is_stopping:
                 began_at = time.monotonic()
                 try:
-                    await self._connect_once(session, None if self._was_open else say_at)
+                    await self._connect_once(session, None if self._has_ever_opened else warn_at)
                 except LighthouseRefused as error:
                     if error.code is RefusalCode.BAD_VERSION:
                         # An upgrade is under way. Giving up would use up the job's restarts.
                         self.waits_for_upgrade = True
-                        give_up_at = say_at = time.monotonic() + self._target.connect_timeout_s
-                    elif not self._was_open and error.code is not RefusalCode.BUSY:
+                        give_up_at = warn_at = time.monotonic() + self._target.connect_timeout_s
+                    elif not self._has_ever_opened and error.code is not RefusalCode.BUSY:
                         raise
-                    self._report_once(
+                    self._log_no_link(
                         f"the lighthouse refuses this process ({error.code.value}): {error}",
-                        is_warning=self._was_open or error.code is RefusalCode.BAD_VERSION,
+                        is_warning=self._has_ever_opened or error.code is RefusalCode.BAD_VERSION,
                     )
                 except (
                     aiohttp.ClientError,
@@ -260,26 +266,30 @@ class LinkClient(Generic[MessageT]):
                     asyncio.TimeoutError,
                     RemoteProtocolError,
                 ) as error:
-                    self._report_once(why(error))
+                    self._log_no_link(describe_error(error))
                     if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ServerTimeoutError):
                         self._try_other_doors()
                 now = time.monotonic()
-                if not self._was_open:
+                if not self._has_ever_opened:
                     if now >= give_up_at:
                         limit_s = self._target.connect_timeout_s
-                        raise LighthouseUnreachable(self._unreachable(f"within {limit_s:g} s"))
-                    if now >= say_at:
-                        say_at = give_up_at
+                        raise LighthouseUnreachable(
+                            self._unreachable_message(f"within {limit_s:g} s")
+                        )
+                    if now >= warn_at:
+                        warn_at = give_up_at
                         log.warning(
                             "%s; it is tried for %.0f s more",
-                            self._unreachable("yet"),
+                            self._unreachable_message("yet"),
                             give_up_at - now,
                         )
-                if now - began_at > STABLE_S and self._was_open:
-                    delay = RETRY_FIRST_S
-                pause = delay * random.uniform(0.5, 1.0)
-                await asyncio.sleep(pause if self._was_open else min(pause, say_at - now))
-                delay = min(delay * 2, delay_max)
+                if now - began_at > STABLE_LINK_S and self._has_ever_opened:
+                    backoff_s = RETRY_FIRST_S
+                pause_s = backoff_s * random.uniform(0.5, 1.0)
+                await asyncio.sleep(
+                    pause_s if self._has_ever_opened else min(pause_s, warn_at - now)
+                )
+                backoff_s = min(backoff_s * 2, backoff_max_s)
 
     def _note_doors(self, doors: tuple[str, ...]) -> None:
         self._doors = doors
@@ -288,48 +298,50 @@ class LinkClient(Generic[MessageT]):
         """Add the job's other nodes to the addresses to try, after a connection has failed."""
         if not self._doors:
             return
-        urls = dict.fromkeys((*(f"http://{door}" for door in self._doors), *self._target.urls))
-        self._target = dataclasses.replace(self._target, url=",".join([*urls][:URLS_MAX]))
+        door_urls = [f"http://{door}" for door in self._doors]
+        urls = list(dict.fromkeys([*door_urls, *self._target.urls]))
+        self._target = dataclasses.replace(self._target, url=",".join(urls[:URLS_MAX]))
 
-    async def _connect_once(self, session: aiohttp.ClientSession, until: float | None) -> None:
-        """Open one link and serve it until it ends. `until` is a soft deadline for connecting."""
-        limit = CONNECT_S + auth.HANDSHAKE_S
-        if until is not None:
-            limit = min(limit, max(LAST_DIAL_S, until - time.monotonic()))
-        websocket = await asyncio.wait_for(dial(session, self._target, self._note_doors), limit)
-        # `tune` sets the socket's TCP options, and returns its descriptor.
-        self._fd = tune(websocket.get_extra_info("socket"))
-        self.local_host = (websocket.get_extra_info("sockname") or ("",))[0]
+    async def _connect_once(
+        self, session: aiohttp.ClientSession, soft_deadline: float | None
+    ) -> None:
+        """Open one link and serve it until it ends. The deadline is for connecting."""
+        timeout_s = CONNECT_TIMEOUT_S + auth.HANDSHAKE_S
+        if soft_deadline is not None:
+            timeout_s = min(timeout_s, max(DIAL_TIMEOUT_MIN_S, soft_deadline - time.monotonic()))
+        websocket = await asyncio.wait_for(dial(session, self._target, self._note_doors), timeout_s)
+        self._fd = set_tcp_options(websocket.get_extra_info("socket"))
+        self.local_host, *_ = websocket.get_extra_info("sockname") or ("",)
         detail = "closed by this process"
         try:
-            detail = await self._serve(websocket, self._begin())
+            detail = await self._serve(websocket, self._on_link_opened())
         finally:
-            self._end(detail)
+            self._on_link_closed(detail)
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(websocket.close(), 2 * CLOSE_S)
+                await asyncio.wait_for(websocket.close(), 2 * CLOSE_TIMEOUT_S)
 
     async def _serve(
         self, websocket: aiohttp.ClientWebSocketResponse, outbox: collections.deque[bytes]
     ) -> str:
         """Read and write until the link ends. Return why it ended."""
-        assert self._ending is not None
+        assert self._end_reason is not None
         reader = asyncio.create_task(self._read(websocket))
         writer = asyncio.create_task(self._write(websocket, outbox))
-        ends: list[asyncio.Future[Any]] = [reader, writer, self._ending]
+        ends: list[asyncio.Future[Any]] = [reader, writer, self._end_reason]
         try:
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             if reader.done():
                 return reader.result()
             if writer.done():
-                return why(writer.exception())
+                return describe_error(writer.exception())
             # This side ends the link. If the client is closing, its last frames still go out.
             writer.cancel()
             await asyncio.wait({writer})
             while self._is_stopping and outbox:
                 await websocket.send_bytes(outbox.popleft())
-            return self._ending.result()
+            return self._end_reason.result()
         except ConnectionError as error:
-            return why(error)
+            return describe_error(error)
         finally:
             reader.cancel()
             writer.cancel()
@@ -344,76 +356,76 @@ class LinkClient(Generic[MessageT]):
                     message = self._decode(received.data)
                 except RemoteProtocolError as error:
                     return f"the lighthouse sent {error}"
-                self._is_refused = isinstance(message, Refused | NodeRefused)
+                self._last_message_was_refusal = isinstance(message, Refused | NodeRefused)
                 self._handler.on_message(message)
             elif received.type is aiohttp.WSMsgType.TEXT:
                 return "the lighthouse sent a text frame"
             elif received.type is aiohttp.WSMsgType.CLOSE:
                 return f"closed by the lighthouse: {received.extra or received.data}"
             else:
-                error_ = websocket.exception()
-                return (
-                    why(error_) if error_ is not None else "the connection to the lighthouse closed"
-                )
+                cause = websocket.exception()
+                if cause is not None:
+                    return describe_error(cause)
+                return "the connection to the lighthouse closed"
 
     async def _write(
         self, websocket: aiohttp.ClientWebSocketResponse, outbox: collections.deque[bytes]
     ) -> None:
         while True:
-            await self._wake.wait()
-            self._wake.clear()
+            await self._wake_writer.wait()
+            self._wake_writer.clear()
             while outbox:
                 # If the task is cancelled in this await, the frame has been handed over whole.
                 await websocket.send_bytes(outbox.popleft())
 
-    def _begin(self) -> collections.deque[bytes]:
+    def _on_link_opened(self) -> collections.deque[bytes]:
         """Tell the handler that a link is open, and return the link's new outbox."""
         outbox = self._outbox = collections.deque()
-        self._ending = asyncio.get_running_loop().create_future()
+        self._end_reason = asyncio.get_running_loop().create_future()
         if self._is_stopping:
             # `close` was called while this link was connecting, so end the link at once.
             self._begin_stop()
-        self._wake.clear()
-        self._was_open = True
-        self._is_refused = False
+        self._wake_writer.clear()
+        self._has_ever_opened = True
+        self._last_message_was_refusal = False
         self._last_reason = ""
-        self._say_lost_at = None
-        if self._has_said_lost:
-            self._has_said_lost = False
+        self._warn_of_loss_at = None
+        if self._has_warned_of_loss:
+            self._has_warned_of_loss = False
             log.warning("the lighthouse is back")
-        self._first.set()
+        self._opened_or_gave_up.set()
         self._handler.on_open()
         return outbox
 
-    def _end(self, detail: str) -> None:
+    def _on_link_closed(self, detail: str) -> None:
         self._outbox = None
-        self._say_lost_at = time.monotonic() + SAY_AFTER_S
-        if not self._is_stopping and not self._is_refused:
-            self._report_once(detail)
+        self._warn_of_loss_at = time.monotonic() + WARN_AFTER_S
+        if not self._is_stopping and not self._last_message_was_refusal:
+            self._log_no_link(detail)
         self._handler.on_close(detail)
 
     def _begin_stop(self) -> None:
         self._is_stopping = True
-        if self._ending is not None and not self._ending.done():
-            self._end_link("closed by this process")
-        elif self._connecting is not None:
-            self._connecting.cancel()
+        if self._end_reason is not None and not self._end_reason.done():
+            self._request_link_end("closed by this process")
+        elif self._connect_task is not None:
+            self._connect_task.cancel()
 
-    def _end_link(self, reason: str) -> None:
-        if self._ending is not None and not self._ending.done():
-            self._ending.set_result(reason)
+    def _request_link_end(self, reason: str) -> None:
+        if self._end_reason is not None and not self._end_reason.done():
+            self._end_reason.set_result(reason)
 
-    def _report_once(self, reason: str, is_warning: bool = False) -> None:
-        """Log why there is no link. Warn once if a lost link stays down for SAY_AFTER_S."""
+    def _log_no_link(self, reason: str, is_warning: bool = False) -> None:
+        """Log why there is no link. Warn once if a lost link stays down for WARN_AFTER_S."""
         if self._is_stopping:
             return
         if reason != self._last_reason:
             level = logging.WARNING if is_warning else logging.DEBUG
             log.log(level, "not connected to the lighthouse at %s: %s", self._target.url, reason)
         self._last_reason = reason
-        if self._say_lost_at is not None and time.monotonic() >= self._say_lost_at:
-            self._say_lost_at = None
-            self._has_said_lost = True
+        if self._warn_of_loss_at is not None and time.monotonic() >= self._warn_of_loss_at:
+            self._warn_of_loss_at = None
+            self._has_warned_of_loss = True
             log.warning(
                 "the lighthouse at %s is gone (%s). This process goes on, and connects again when "
                 "it is back; until then no failure is handled",
@@ -421,7 +433,7 @@ class LinkClient(Generic[MessageT]):
                 reason,
             )
 
-    def _unreachable(self, how_long: str) -> str:
+    def _unreachable_message(self, how_long: str) -> str:
         return (
             f"no lighthouse at {self._target.url} {how_long} ({self._last_reason}): "
             f"start one with `everstep lighthouse`, or correct {self._target.named_by}"
@@ -435,7 +447,7 @@ class LinkClient(Generic[MessageT]):
             if self._loop is not None:
                 self._loop.call_soon_threadsafe(action)
 
-    def _cancel(self) -> None:
+    def _cancel_all_tasks(self) -> None:
         for task in asyncio.all_tasks(self._loop):
             task.cancel()
 

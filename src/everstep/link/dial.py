@@ -17,18 +17,18 @@ from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link import auth, codec, pem_files
 from everstep.settings import addresses
 
-# The timeout of one connection attempt, including TCP, TLS and the WebSocket handshake.
-CONNECT_S = 5.0
+# This covers one connection attempt: TCP, TLS and the WebSocket handshake.
+CONNECT_TIMEOUT_S = 5.0
 # The ping interval when there are several lighthouses. If no pong arrives within half an interval,
 # the connection is closed, since another lighthouse may lead by then.
-PING_S = 3.0
+PING_INTERVAL_S = 3.0
 # After one lighthouse has answered, we wait this long for the others. An answer from a second
 # lighthouse means a wrong setup, since only one may lead.
-SECOND_S = 0.1
+SECOND_ANSWER_WAIT_S = 0.1
 # The timeout of the WebSocket's closing handshake.
-CLOSE_S = 0.5
+CLOSE_TIMEOUT_S = 0.5
 
-Dialling = asyncio.Task[tuple[aiohttp.ClientWebSocketResponse, auth.Accepted]]
+DialTask = asyncio.Task[tuple[aiohttp.ClientWebSocketResponse, auth.Accepted]]
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -70,7 +70,7 @@ class LinkTarget:
         return everstep_command(name, *arguments, lighthouse=lighthouse, job=job, **options)
 
 
-def page_instead(url: str) -> str:
+def not_a_lighthouse_message(url: str) -> str:
     """Return the error message for a lighthouse URL that answers with a web page."""
     page = addresses.as_page(url)
     if page is None:
@@ -94,34 +94,32 @@ async def dial(
 
     Raises LighthouseRefused, RemoteProtocolError, and aiohttp's and the system's errors.
     """
-    diallings = {asyncio.create_task(_dial(session, target, url)): url for url in target.urls}
-    waiting = set(diallings)
-    leaders: list[Dialling] = []
+    url_of_task = {asyncio.create_task(_dial_one(session, target, url)): url for url in target.urls}
+    pending = set(url_of_task)
+    leaders: list[DialTask] = []
     errors: list[BaseException] = []
     try:
-        while waiting and not leaders:
-            done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            errors += [error for dialling in done if (error := dialling.exception()) is not None]
-            leaders = [dialling for dialling in done if dialling.exception() is None]
+        while pending and not leaders:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            errors += [error for task in done if (error := task.exception()) is not None]
+            leaders = [task for task in done if task.exception() is None]
         if not leaders:
-            raise next(
-                (error for error in errors if isinstance(error, LighthouseRefused)), errors[0]
-            )
-        await asyncio.wait(diallings, timeout=SECOND_S)
-        leaders = [
-            dialling for dialling in diallings if dialling.done() and dialling.exception() is None
-        ]
+            refusals = [error for error in errors if isinstance(error, LighthouseRefused)]
+            raise refusals[0] if refusals else errors[0]
+        await asyncio.wait(url_of_task, timeout=SECOND_ANSWER_WAIT_S)
+        leaders = [task for task in url_of_task if task.done() and task.exception() is None]
         websockets, answers = zip(*(leader.result() for leader in leaders), strict=True)
         # Several doors may lead to one lighthouse. Each answer lists first the door of the agent
         # that runs the lighthouse, so that door identifies it.
-        is_one = len(leaders) == 1 or all(
+        is_one_lighthouse = len(leaders) == 1 or all(
             answer.doors and answer.doors[0] == answers[0].doors[0] for answer in answers
         )
         # Keep the first connection if all have reached the same lighthouse, and otherwise none.
-        for websocket in websockets[1:] if is_one else websockets:
+        unwanted = websockets[1:] if is_one_lighthouse else websockets
+        for websocket in unwanted:
             await websocket.close()
-        if not is_one:
-            several = " and ".join(diallings[leader] for leader in leaders)
+        if not is_one_lighthouse:
+            several = " and ".join(url_of_task[leader] for leader in leaders)
             detail = (
                 f"{several} are lighthouses of their own: start them with one --state, or name one "
                 "of them"
@@ -131,25 +129,27 @@ async def dial(
         first: aiohttp.ClientWebSocketResponse = websockets[0]
         return first
     finally:
-        for dialling in diallings:
-            dialling.cancel()
+        for task in url_of_task:
+            task.cancel()
 
 
-async def _dial(
+async def _dial_one(
     session: aiohttp.ClientSession, target: LinkTarget, url: str
 ) -> tuple[aiohttp.ClientWebSocketResponse, auth.Accepted]:
     try:
         websocket = await session.ws_connect(
             url + "/link",
             max_msg_size=codec.FRAME_BYTES_MAX,
-            timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_S),
-            heartbeat=PING_S if len(target.urls) > 1 else None,
+            timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_TIMEOUT_S),
+            heartbeat=PING_INTERVAL_S if len(target.urls) > 1 else None,
         )
     except aiohttp.WSServerHandshakeError as error:
         if error.status == HTTPStatus.OK and addresses.as_page(url) is not None:
-            raise LighthouseRefused(RefusalCode.BAD_CONFIG, page_instead(url)) from error
+            raise LighthouseRefused(
+                RefusalCode.BAD_CONFIG, not_a_lighthouse_message(url)
+            ) from error
         if error.status == HTTPStatus.FORBIDDEN:
-            raise LighthouseRefused(RefusalCode.BAD_CONFIG, _forbidden(url)) from error
+            raise LighthouseRefused(RefusalCode.BAD_CONFIG, _forbidden_message(url)) from error
         raise
     try:
         return websocket, await _shake_hands(websocket, target.credentials)
@@ -158,7 +158,7 @@ async def _dial(
         raise
 
 
-def _forbidden(url: str) -> str:
+def _forbidden_message(url: str) -> str:
     """Return the possible causes of an HTTP 403. aiohttp does not expose the response's body."""
     return (
         f"{url} answers, but forbids this connection (HTTP 403). A lighthouse without a job token "
@@ -171,22 +171,22 @@ def _forbidden(url: str) -> str:
 async def _shake_hands(
     websocket: aiohttp.ClientWebSocketResponse, credentials: auth.Credentials
 ) -> auth.Accepted:
-    asked = auth.decode_from_server(await _binary(websocket))
-    if isinstance(asked, Refused):
-        raise LighthouseRefused(asked.code, asked.detail)
-    if isinstance(asked, auth.Accepted):
+    challenge = auth.decode_from_server(await _receive_binary(websocket))
+    if isinstance(challenge, Refused):
+        raise LighthouseRefused(challenge.code, challenge.detail)
+    if isinstance(challenge, auth.Accepted):
         raise RemoteProtocolError("Accepted before a Challenge")
-    mine = auth.answer(asked, credentials)
-    await websocket.send_bytes(auth.encode(mine))
-    verdict = auth.decode_from_server(await _binary(websocket))
+    answer = auth.make_answer(challenge, credentials)
+    await websocket.send_bytes(auth.encode(answer))
+    verdict = auth.decode_from_server(await _receive_binary(websocket))
     if isinstance(verdict, auth.Challenge):
         raise RemoteProtocolError("a second Challenge")
-    auth.confirm(verdict, asked, mine, credentials)
+    auth.check_verdict(verdict, challenge, answer, credentials)
     assert isinstance(verdict, auth.Accepted), "a refusal has raised"
     return verdict
 
 
-async def _binary(websocket: aiohttp.ClientWebSocketResponse) -> bytes:
+async def _receive_binary(websocket: aiohttp.ClientWebSocketResponse) -> bytes:
     received = await websocket.receive()
     if received.type is not aiohttp.WSMsgType.BINARY:
         raise RemoteProtocolError("the connection closed during the handshake")
@@ -194,7 +194,7 @@ async def _binary(websocket: aiohttp.ClientWebSocketResponse) -> bytes:
     return data
 
 
-def trust(target: LinkTarget) -> ssl.SSLContext | None:
+def client_tls_context(target: LinkTarget) -> ssl.SSLContext | None:
     """Return a TLS context that trusts `tls_ca`, or None if `tls_ca` is not set.
 
     Raises ConfigError if the file is unreadable or has no certificates.
@@ -209,7 +209,7 @@ def trust(target: LinkTarget) -> ssl.SSLContext | None:
         ) from error
 
 
-def why(error: BaseException | None) -> str:
+def describe_error(error: BaseException | None) -> str:
     """Return the error in words, for the log and for LighthouseUnreachable."""
     match error:
         case aiohttp.WSServerHandshakeError(status=503):

@@ -53,8 +53,8 @@ class Driver(Generic[EventT]):
         self._clock = clock
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
-        # When the timer is to ring. It is read and written under the lock.
-        self._timer_at: float | None = None
+        # This is read and written under the lock.
+        self._timer_deadline: float | None = None
         self._is_closed = False
 
     def attach(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -88,32 +88,32 @@ class Driver(Generic[EventT]):
             self._arm()
 
     def _arm(self) -> None:
-        """Have the timer ring at the machine's next deadline. The caller holds the lock.
+        """Have the timer fire at the machine's next deadline. The caller holds the lock.
 
         A running timer is replaced only if the deadline has moved earlier. If the deadline has
-        moved later, the timer rings too early, and `_tick` sets it again.
+        moved later, the timer fires too early, and `_tick` sets it again.
         """
         deadline = self._machine.next_deadline()
         if deadline is None or self._loop is None or self._is_closed:
             return
-        if self._timer_at is not None and self._timer_at <= deadline:
+        if self._timer_deadline is not None and self._timer_deadline <= deadline:
             return
-        self._timer_at = deadline
+        self._timer_deadline = deadline
         # If the loop has ended, there are no more ticks to ask for.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._set_timer)
 
     def _set_timer(self) -> None:
         with self._lock:
-            if self._loop is None or self._timer_at is None or self._is_closed:
+            if self._loop is None or self._timer_deadline is None or self._is_closed:
                 return
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = self._loop.call_later(
-                max(0.0, self._timer_at - self._clock()), self._ring
+                max(0.0, self._timer_deadline - self._clock()), self._on_timer
             )
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         try:
             self._tick()
         except Exception as error:
@@ -124,12 +124,12 @@ class Driver(Generic[EventT]):
 
     def _tick(self) -> None:
         with self._lock:
-            timer_at = self._timer_at
-            self._timer_at = None
+            timer_deadline = self._timer_deadline
+            self._timer_deadline = None
             self._timer = None
-            if self._is_closed or timer_at is None:
+            if self._is_closed or timer_deadline is None:
                 return
-            now = max(timer_at, self._clock())
+            now = max(timer_deadline, self._clock())
             deadline = self._machine.next_deadline()
             if deadline is not None and now >= deadline:
                 self._perform(self._machine.tick(now))

@@ -1,8 +1,7 @@
 """Finds out whether another agent's `--rdzv-endpoint` is ours in another spelling.
 
-An *agent* is a node's `everstep run`. Agents tell jobs apart by their endpoints, which they compare
+Agents tell jobs apart by the endpoints in their messages (letters with a View), which they compare
 as text (core/failover/council.py). But `node0`, `node0.example.com` and `10.0.0.1` may be one host.
-A *letter* is a message between agents. One whose body is a View lists its sender's endpoints.
 
 Both sides' names are resolved only when they are compared. An address that was resolved at the
 job's start could belong to another job's machine by now, as the address of a pod does.
@@ -18,25 +17,25 @@ from everstep.core.failover.letters import Letter, View
 from everstep.core.types import host_and_port
 
 # The same endpoints are compared at most once in this time.
-AGAIN_S = 1.0
+COMPARE_INTERVAL_S = 1.0
 COMPARISONS_MAX = 16
 
 
 class EndpointNames:
-    """Compares other agents' endpoints with `own`. Use it on one event loop, and `close` it there.
+    """Compares other agents' endpoints with ours. Use it on one event loop, and `close` it there.
 
     If they name the same address, `deliver` gets the letter again, with our spelling added.
     """
 
-    def __init__(self, own: tuple[str, ...], deliver: Callable[[Letter], None]) -> None:
-        self._own = own
+    def __init__(self, our_endpoints: tuple[str, ...], deliver: Callable[[Letter], None]) -> None:
+        self._our_endpoints = our_endpoints
         self._deliver = deliver
         self._comparisons: dict[tuple[str, ...], asyncio.Task[None]] = {}
 
     def compare(self, letter: Letter) -> None:
         """Begin to compare the letter's endpoints, unless one of them is spelled as ours is."""
         view = letter.body
-        if not isinstance(view, View) or not set(self._own).isdisjoint(view.endpoints):
+        if not isinstance(view, View) or not set(self._our_endpoints).isdisjoint(view.endpoints):
             return
         if view.endpoints in self._comparisons or len(self._comparisons) >= COMPARISONS_MAX:
             return
@@ -51,14 +50,18 @@ class EndpointNames:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _compare(self, letter: Letter, view: View) -> None:
-        if await _resolved(self._own) & await _resolved(view.endpoints):
-            respelled = msgspec.structs.replace(view, endpoints=(*view.endpoints, *self._own))
+        our_addresses = await _resolve(self._our_endpoints)
+        their_addresses = await _resolve(view.endpoints)
+        if our_addresses & their_addresses:
+            respelled = msgspec.structs.replace(
+                view, endpoints=(*view.endpoints, *self._our_endpoints)
+            )
             self._deliver(msgspec.structs.replace(letter, body=respelled))
         # While this task lives, `compare` starts no other for the same endpoints.
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(COMPARE_INTERVAL_S)
 
 
-async def _resolved(endpoints: tuple[str, ...]) -> set[tuple[object, ...]]:
+async def _resolve(endpoints: tuple[str, ...]) -> set[tuple[object, ...]]:
     """Return the IP address and port of each endpoint whose name can be resolved now."""
     loop = asyncio.get_running_loop()
     addresses: set[tuple[object, ...]] = set()
@@ -68,5 +71,7 @@ async def _resolved(endpoints: tuple[str, ...]) -> set[tuple[object, ...]]:
         except (OSError, ValueError):
             # The other agent's next letter brings another try.
             continue
-        addresses.update(address[:2] for *_, address in found)
+        for *_, socket_address in found:
+            host, port, *_ = socket_address
+            addresses.add((host, port))
     return addresses

@@ -30,13 +30,13 @@ from everstep.net.peer_auth import HANDSHAKE_S, Badge, Call, Gate, complete
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 PURPOSE = "replica group"
-RETRY_S = 0.05
-CLOSE_S = 5.0
+RETRY_PAUSE_S = 0.05
+JOIN_TIMEOUT_S = 5.0
 # A follower's timeout for sending a message, or for receiving the rest of one that has begun. A
 # leader that closes the channel also waits this long for a follower to read its last messages.
-STALL_S = 2.0
+IO_TIMEOUT_S = 2.0
 # Until all followers have connected, the leader's thread checks at this interval whether to end.
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 
 
 class Introduction(msgspec.Struct, frozen=True):
@@ -64,12 +64,12 @@ class _ChannelThread:
 
     def join(self) -> None:
         if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join(CLOSE_S)
+            self._thread.join(JOIN_TIMEOUT_S)
         if self._unguard is not None:
             self._unguard()
 
 
-_to_follower: msgspec.msgpack.Decoder[ToFollower] = msgspec.msgpack.Decoder(ToFollower)
+_to_follower_decoder: msgspec.msgpack.Decoder[ToFollower] = msgspec.msgpack.Decoder(ToFollower)
 
 
 class FollowerHandler(Protocol):
@@ -106,14 +106,14 @@ class GroupClient:
         deadline = time.monotonic() + timeout_s
         while True:
             try:
-                sock = self._call(*locate(), deadline)
+                sock = self._connect_once(*locate(), deadline)
                 with self._lock:
                     self._sock = sock
                 break
             except OSError:
-                if time.monotonic() + RETRY_S >= deadline:
+                if time.monotonic() + RETRY_PAUSE_S >= deadline:
                     raise
-                time.sleep(RETRY_S)
+                time.sleep(RETRY_PAUSE_S)
         self._thread.start(lambda: self._run(sock), self._fds)
 
     def send(self, message: ToLeader) -> None:
@@ -124,14 +124,14 @@ class GroupClient:
                 try:
                     self._sock.sendall(encoded)
                 except OSError:
-                    _cut(self._sock)
+                    _shut_down(self._sock)
 
     def close(self) -> None:
         """Close the connection. What was sent still arrives. A second call does nothing."""
         self._is_closing = True
         with self._lock:
             if self._sock is not None:
-                _cut(self._sock)
+                _shut_down(self._sock)
         self._thread.join()
 
     def _fds(self) -> list[int]:
@@ -140,15 +140,15 @@ class GroupClient:
         fd = sock.fileno() if sock is not None else -1
         return [fd] if fd >= 0 else []
 
-    def _call(self, host: str, port: int, key: bytes, deadline: float) -> socket.socket:
+    def _connect_once(self, host: str, port: int, key: bytes, deadline: float) -> socket.socket:
         about = msgspec.msgpack.encode(Introduction(self._rank, self._worker, __version__))
-        # A try gets at least RETRY_S, even at the deadline. It gets at most HANDSHAKE_S, because a
-        # new leader may listen at another address by now.
+        # A try gets at least RETRY_PAUSE_S, even at the deadline. It gets at most HANDSHAKE_S,
+        # because a new leader may listen at another address by now.
         now = time.monotonic()
-        until = min(max(deadline, now + RETRY_S), now + HANDSHAKE_S)
+        try_deadline = min(max(deadline, now + RETRY_PAUSE_S), now + HANDSHAKE_S)
         badge = Badge(secret=key, purpose=PURPOSE, about=about)
-        sock = complete(Call((host, port), badge), until)
-        sock.settimeout(STALL_S)
+        sock = complete(Call((host, port), badge), try_deadline)
+        sock.settimeout(IO_TIMEOUT_S)
         return sock
 
     # ---- the channel's thread
@@ -157,16 +157,17 @@ class GroupClient:
         """Send heartbeats and pass on the leader's messages, until the connection ends."""
         poll = select.poll()
         poll.register(sock, select.POLLIN)
-        beat_at = 0.0
+        next_beat_at = 0.0
         detail = ""
         try:
             while True:
                 now = time.monotonic()
-                if now >= beat_at:
+                if now >= next_beat_at:
                     beat, after_s = self._handler.beat()
-                    beat_at = now + after_s
+                    next_beat_at = now + after_s
                     self.send(beat)
-                if poll.poll(max(0.0, beat_at - now) * 1e3 + 1):
+                timeout_ms = max(0.0, next_beat_at - now) * 1e3 + 1
+                if poll.poll(timeout_ms):
                     self._handler.on_leader(_receive(sock))
         except OSError as error:
             detail = str(error)
@@ -179,17 +180,19 @@ class GroupClient:
 
 def _receive(sock: socket.socket) -> ToFollower:
     """Read the next message from a readable socket. Raise OSError if there is no legal one."""
-    return read_message(lambda count: read_exactly(sock, count), _to_follower, FRAME_BYTES_MAX)
+    return read_message(
+        lambda count: read_exactly(sock, count), _to_follower_decoder, FRAME_BYTES_MAX
+    )
 
 
-def _cut(sock: socket.socket) -> None:
+def _shut_down(sock: socket.socket) -> None:
     """Shut the connection down. The channel's thread then sees its end, and reports that."""
     with contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_RDWR)
 
 
-_to_leader: msgspec.msgpack.Decoder[ToLeader] = msgspec.msgpack.Decoder(ToLeader)
-_introductions = msgspec.msgpack.Decoder(Introduction)
+_to_leader_decoder: msgspec.msgpack.Decoder[ToLeader] = msgspec.msgpack.Decoder(ToLeader)
+_introduction_decoder = msgspec.msgpack.Decoder(Introduction)
 
 
 class LeaderHandler(Protocol):
@@ -208,13 +211,12 @@ class GroupServer:
         self._key = key
         self._handler = handler
         self._server: FrameServer[ToLeader] | None = None
-        # This has the rank of each follower that is connected.
-        self._ranks: dict[Connection, int] = {}
+        self._rank_of_connection: dict[Connection, int] = {}
         # The name of each follower's process, by rank.
         self._workers: dict[int, str] = {}
         # The releases of Everstep that the followers run.
         self.releases: set[str] = set()
-        self._complete = threading.Event()
+        self._all_connected = threading.Event()
         self._is_closing = False
         self._thread = _ChannelThread()
 
@@ -222,8 +224,8 @@ class GroupServer:
         """Start to listen, and return `host:port`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, port), family=family, backlog=self._size)
-        gate = Gate(listener, Badge(secret=self._key, purpose=PURPOSE), self._is_missing)
-        server = self._server = FrameServer(gate, self, _to_leader, FRAME_BYTES_MAX)
+        gate = Gate(listener, Badge(secret=self._key, purpose=PURPOSE), self._is_awaited_follower)
+        server = self._server = FrameServer(gate, self, _to_leader_decoder, FRAME_BYTES_MAX)
         # Read the address first: the thread closes the listener once all followers have connected.
         address = joined(listener.getsockname()[:2])
         self._thread.start(lambda: self._run(server), server.fds)
@@ -231,8 +233,8 @@ class GroupServer:
 
     def wait_complete(self, timeout_s: float) -> list[int]:
         """Wait for all followers, and return the ranks that have not come in time."""
-        self._complete.wait(timeout_s)
-        connected = set(self._ranks.values())
+        self._all_connected.wait(timeout_s)
+        connected = set(self._rank_of_connection.values())
         return [rank for rank in range(1, self._size) if rank not in connected]
 
     def workers(self) -> tuple[str, ...]:
@@ -243,52 +245,53 @@ class GroupServer:
         """Send the message to every follower that is connected, without blocking."""
         if self._server is not None:
             encoded = frame(message)
-            for connection in tuple(self._ranks):
+            for connection in tuple(self._rank_of_connection):
                 self._server.send(connection, encoded)
 
     def close(self) -> None:
         """Close all connections. What was sent still arrives. A second call does nothing."""
         self._is_closing = True
         if self._server is not None:
-            for connection in tuple(self._ranks):
-                self._server.hang_up(connection, STALL_S)
+            for connection in tuple(self._rank_of_connection):
+                self._server.hang_up(connection, IO_TIMEOUT_S)
         self._thread.join()
 
     # ---- the channel's thread
 
     def _run(self, server: FrameServer[ToLeader]) -> None:
-        while not self._is_closing and len(self._ranks) < self._size - 1:
-            server.poll(LOOK_S)
+        follower_count = self._size - 1
+        while not self._is_closing and len(self._rank_of_connection) < follower_count:
+            server.poll(POLL_INTERVAL_S)
         server.close_gate()
         if not self._is_closing:
-            self._complete.set()
+            self._all_connected.set()
         # After `close`, the connections end one by one as their queues are sent.
-        while self._ranks:
+        while self._rank_of_connection:
             server.poll(None)
         server.close()
 
-    def _is_missing(self, about: bytes) -> bool:
+    def _is_awaited_follower(self, about: bytes) -> bool:
         """Return whether the caller introduces itself as a follower that is not connected."""
         with contextlib.suppress(msgspec.MsgspecError):
-            rank = _introductions.decode(about).rank
-            return 0 < rank < self._size and rank not in self._ranks.values()
+            rank = _introduction_decoder.decode(about).rank
+            return 0 < rank < self._size and rank not in self._rank_of_connection.values()
         return False
 
     # ---- what the FrameServer calls, on the channel's thread
 
     def on_connect(self, connection: Connection) -> None:
-        said = _introductions.decode(connection.about)
-        self._workers[said.rank] = said.worker
-        self.releases.add(said.release)
-        self._ranks[connection] = said.rank
+        introduction = _introduction_decoder.decode(connection.about)
+        self._workers[introduction.rank] = introduction.worker
+        self.releases.add(introduction.release)
+        self._rank_of_connection[connection] = introduction.rank
         if self._is_closing:
             # `close` may have missed this connection, if it ran before the line above.
-            _cut(connection.sock)
+            _shut_down(connection.sock)
 
     def on_message(self, connection: Connection, message: ToLeader) -> None:
-        self._handler.on_rank(self._ranks[connection], message)
+        self._handler.on_rank(self._rank_of_connection[connection], message)
 
     def on_disconnect(self, connection: Connection) -> None:
-        rank = self._ranks.pop(connection)
+        rank = self._rank_of_connection.pop(connection)
         if not self._is_closing:
             self._handler.on_rank_lost(rank, connection.why_closed)

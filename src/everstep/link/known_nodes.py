@@ -48,20 +48,22 @@ def recall(job_id: str, endpoints: tuple[str, ...]) -> KnownNodes:
 
 def last_seen_at(url: str, job_id: str) -> KnownNodes | None:
     """Return the running job of this name that was seen at one of the comma-separated URLs."""
-    given = {each.removeprefix("http://") for each in url.split(",")}
+    addresses = {each.removeprefix("http://") for each in url.split(",")}
     # If the folder is unusable, no agent can have written into it.
     with contextlib.suppress(ConfigError):
         for known in map(_read, local_lighthouses.newest_files("*.nodes")):
+            if known is None or known.job_id != job_id:
+                continue
             # When a job ends, its file stays, but its voters are removed from it.
-            is_running = known is not None and known.job_id == job_id and bool(known.voters)
-            if known is not None and is_running and given & {*known.endpoints, *known.voters}:
+            is_running = bool(known.voters)
+            if is_running and addresses & {*known.endpoints, *known.voters}:
                 return known
     return None
 
 
 def _path(job_id: str, endpoints: tuple[str, ...]) -> Path:
     digest = hashlib.sha256(msgspec.json.encode([job_id, endpoints])).hexdigest()[:16]
-    return local_lighthouses.own_file(f"{digest}.nodes")
+    return local_lighthouses.path_in_folder(f"{digest}.nodes")
 
 
 def _read(path: Path) -> KnownNodes | None:

@@ -1,6 +1,6 @@
 """The TCP connections between a job's agents, over which they elect who runs the lighthouse.
 
-An *agent* is a node's `everstep run`. A *letter* is one message (core/failover/letters.py).
+Their messages are *letters* (core/failover/letters.py).
 
 A connection begins as an HTTP request, so that a lighthouse without failover refuses it at once.
 Both ends then prove that they know the job token and the job id, as in net/peer_auth.py:
@@ -28,7 +28,7 @@ import msgspec
 from everstep.core.failover.council import NoAnswer
 from everstep.core.failover.letters import Letter
 from everstep.core.types import host_and_port
-from everstep.link.dial import why
+from everstep.link.dial import describe_error
 from everstep.net import frames
 from everstep.net.peer_auth import (
     HANDSHAKE_S,
@@ -36,20 +36,20 @@ from everstep.net.peer_auth import (
     NONCE_BYTES,
     Badge,
     NotProven,
-    tune,
+    set_tcp_options,
 )
 
 REQUEST = b"GET /voters HTTP/1.1\r\nHost: localhost\r\n\r\n"
 SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
-CONNECT_S = 2.0
+CONNECT_TIMEOUT_S = 2.0
 # A connection on which nothing has arrived for this long is closed. The next letter opens another.
-IDLE_S = 5.0
+IDLE_TIMEOUT_S = 5.0
 # A letter may carry a Raft entry with the journal's record, which grows with the job.
 LETTER_BYTES_MAX = 64 << 20
 # Letters to a peer are dropped while its write buffer holds this many bytes.
 UNSENT_BYTES_MAX = 1 << 20
 # At most this many letters are queued while a connection is being made. Older ones are dropped.
-WAITING_MAX = 8
+QUEUED_MAX = 8
 # If more incoming connections than this are not authenticated yet, the oldest is aborted.
 HANDSHAKES_MAX = 1024
 
@@ -62,7 +62,7 @@ _decoder = msgspec.msgpack.Decoder(Letter)
 class _Connection:
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
-    heard_at: float = dataclasses.field(default_factory=time.monotonic)
+    last_received_at: float = dataclasses.field(default_factory=time.monotonic)
 
 
 class Letters:
@@ -76,15 +76,14 @@ class Letters:
     ) -> None:
         self._badge = Badge(secret=token or b"", purpose="failover", about=job_id.encode())
         self._deliver = deliver
-        # The authenticated connections.
-        self._proven: set[_Connection] = set()
+        self._authenticated: set[_Connection] = set()
         # The incoming connections that are not authenticated yet. The oldest comes first.
-        self._unproven: dict[_Connection, None] = {}
+        self._handshaking: dict[_Connection, None] = {}
         # For each address, the connection on which its last letter arrived, whichever side opened
         # it. Letters to that address are sent on it.
         self._routes: dict[str, _Connection] = {}
         # For each address that is being connected to, the frames to send once it is connected.
-        self._waiting: dict[str, collections.deque[bytes]] = {}
+        self._queued_frames: dict[str, collections.deque[bytes]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         # Why the last connection to each address has failed, for people.
         self.reasons: dict[str, str] = {}
@@ -108,16 +107,16 @@ class Letters:
             if not transport.is_closing() and transport.get_write_buffer_size() < UNSENT_BYTES_MAX:
                 transport.write(frames.frame(letter))
             return
-        if address not in self._waiting:
-            self._waiting[address] = collections.deque(maxlen=WAITING_MAX)
-            self._spawn(self._call(address))
-        self._waiting[address].append(frames.frame(letter))
+        if address not in self._queued_frames:
+            self._queued_frames[address] = collections.deque(maxlen=QUEUED_MAX)
+            self._spawn(self._connect_and_read(address))
+        self._queued_frames[address].append(frames.frame(letter))
 
     def protocol(self) -> asyncio.Protocol:
         """Return the protocol for an accepted connection that begins with REQUEST."""
         return asyncio.StreamReaderProtocol(
             asyncio.StreamReader(),
-            lambda reader, writer: self._spawn(self._answer(_Connection(reader, writer))),
+            lambda reader, writer: self._spawn(self._accept_and_read(_Connection(reader, writer))),
         )
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
@@ -127,21 +126,21 @@ class Letters:
 
     # ---- the caller
 
-    async def _call(self, address: str) -> None:
+    async def _connect_and_read(self, address: str) -> None:
         with contextlib.ExitStack() as stack:
             try:
                 opening = asyncio.open_connection(*host_and_port(address))
-                connection = _Connection(*await asyncio.wait_for(opening, CONNECT_S))
+                connection = _Connection(*await asyncio.wait_for(opening, CONNECT_TIMEOUT_S))
                 stack.callback(connection.writer.transport.abort)
                 await asyncio.wait_for(self._prove_to_listener(connection), HANDSHAKE_S)
             except (OSError, EOFError, ValueError, asyncio.TimeoutError) as error:
-                del self._waiting[address]
+                del self._queued_frames[address]
                 self._note_failure(address, error)
                 return
             self.foreign.discard(address)
             self.reasons.pop(address, None)
             self._routes[address] = connection
-            connection.writer.writelines(self._waiting.pop(address))
+            connection.writer.writelines(self._queued_frames.pop(address))
             await self._read(connection)
 
     async def _prove_to_listener(self, connection: _Connection) -> None:
@@ -149,8 +148,10 @@ class Letters:
         connection.writer.write(REQUEST)
         if await reader.readexactly(len(SWITCHING)) != SWITCHING:
             raise NotProven("what answers there takes no part in a failover")
-        nonces = await reader.readexactly(NONCE_BYTES), secrets.token_bytes(NONCE_BYTES)
-        connection.writer.write(nonces[1] + self._proof(_CALLER, nonces))
+        listeners_nonce = await reader.readexactly(NONCE_BYTES)
+        callers_nonce = secrets.token_bytes(NONCE_BYTES)
+        nonces = listeners_nonce, callers_nonce
+        connection.writer.write(callers_nonce + self._proof(_CALLER, nonces))
         proof = await reader.readexactly(MAC_BYTES)
         if not hmac.compare_digest(proof, self._proof(_LISTENER, nonces)):
             raise NotProven("the agent there has another job token, or another --rdzv-id")
@@ -162,33 +163,37 @@ class Letters:
         else:
             self.foreign.discard(address)
         self.reasons[address] = (
-            "the connection closed" if isinstance(error, EOFError) else why(error)
+            "the connection closed" if isinstance(error, EOFError) else describe_error(error)
         )
-        # The flag is set if the host has answered, which proves that no agent of this job is there.
-        self._deliver(NoAnswer(address, is_foreign or isinstance(error, ConnectionRefusedError)))
+        # If the host has answered, that proves that no agent of this job is there.
+        has_host_answered = is_foreign or isinstance(error, ConnectionRefusedError)
+        self._deliver(NoAnswer(address, has_host_answered))
 
     # ---- the listener
 
-    async def _answer(self, connection: _Connection) -> None:
-        self._unproven[connection] = None
-        if len(self._unproven) > HANDSHAKES_MAX:
-            next(iter(self._unproven)).writer.transport.abort()
+    async def _accept_and_read(self, connection: _Connection) -> None:
+        self._handshaking[connection] = None
+        if len(self._handshaking) > HANDSHAKES_MAX:
+            oldest = next(iter(self._handshaking))
+            oldest.writer.transport.abort()
         with contextlib.closing(connection.writer):
             try:
                 await asyncio.wait_for(self._prove_to_caller(connection), HANDSHAKE_S)
             except (OSError, EOFError, asyncio.TimeoutError):
                 return
             finally:
-                del self._unproven[connection]
-            self.own_hosts[(connection.writer.get_extra_info("sockname") or ("",))[0]] = None
+                del self._handshaking[connection]
+            local_host, *_ = connection.writer.get_extra_info("sockname") or ("",)
+            self.own_hosts[local_host] = None
             await self._read(connection)
 
     async def _prove_to_caller(self, connection: _Connection) -> None:
         reader = connection.reader
         await reader.readexactly(len(REQUEST))
-        own_nonce = secrets.token_bytes(NONCE_BYTES)
-        connection.writer.write(SWITCHING + own_nonce)
-        nonces = own_nonce, await reader.readexactly(NONCE_BYTES)
+        listeners_nonce = secrets.token_bytes(NONCE_BYTES)
+        connection.writer.write(SWITCHING + listeners_nonce)
+        callers_nonce = await reader.readexactly(NONCE_BYTES)
+        nonces = listeners_nonce, callers_nonce
         proof = await reader.readexactly(MAC_BYTES)
         if not hmac.compare_digest(proof, self._proof(_CALLER, nonces)):
             connection.writer.write(bytes(MAC_BYTES))
@@ -202,14 +207,14 @@ class Letters:
 
     async def _read(self, connection: _Connection) -> None:
         """Deliver letters until the connection ends, or something arrives that is no letter."""
-        tune(connection.writer.get_extra_info("socket"))
-        connection.heard_at = time.monotonic()
-        self._proven.add(connection)
+        set_tcp_options(connection.writer.get_extra_info("socket"))
+        connection.last_received_at = time.monotonic()
+        self._authenticated.add(connection)
         received = bytearray()
         addresses = {address for address, known in self._routes.items() if known is connection}
         try:
             while data := await connection.reader.read(UNSENT_BYTES_MAX):
-                connection.heard_at = time.monotonic()
+                connection.last_received_at = time.monotonic()
                 received += data
                 while letter := frames.take_message(received, _decoder, LETTER_BYTES_MAX):
                     # This is only a check: it raises ValueError for a malformed address.
@@ -221,20 +226,20 @@ class Letters:
             # The peer is gone, or has sent garbage. The state machine notices both as silence.
             pass
         finally:
-            self._proven.discard(connection)
+            self._authenticated.discard(connection)
             for address in addresses:
                 if self._routes.get(address) is connection:
                     del self._routes[address]
 
     async def _close_idle_connections(self) -> None:
-        """Close connections on which nothing has arrived for IDLE_S.
+        """Close connections on which nothing has arrived for IDLE_TIMEOUT_S.
 
         After a network outage an old TCP connection takes minutes to recover, so a new one is
         faster.
         """
         while True:
             since = time.monotonic()
-            await asyncio.sleep(IDLE_S)
-            for connection in self._proven:
-                if connection.heard_at < since:
+            await asyncio.sleep(IDLE_TIMEOUT_S)
+            for connection in self._authenticated:
+                if connection.last_received_at < since:
                     connection.writer.transport.abort()

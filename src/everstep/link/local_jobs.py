@@ -23,9 +23,9 @@ from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import job_status
 from everstep.settings.config import job_token
 
-ANSWER_S = 3.0
+STATUS_TIMEOUT_S = 3.0
 # A saved web page holds its data, as JSON, in this element (lighthouse/site.py).
-_DATA = re.compile(r'<script type="application/json" id="report">([^<]*)</script>')
+_REPORT_DATA = re.compile(r'<script type="application/json" id="report">([^<]*)</script>')
 
 Summary = dict[str, Any]
 
@@ -36,11 +36,15 @@ def all_jobs(token_file: str | Path | None = None) -> tuple[list[Summary], list[
     The summaries cover running and recently ended jobs. Raises ConfigError if the token file or the
     folder of local_lighthouses.py is unusable.
     """
-    given = job_token(token_file=token_file)
-    running = {here: _summary_of(here, given) for here in local_lighthouses.running()}
-    ended = map(_summary_in, local_lighthouses.kept_reports())
+    given_token = job_token(token_file=token_file)
+    running = {
+        lighthouse: _fetch_summary(lighthouse, given_token)
+        for lighthouse in local_lighthouses.running()
+    }
+    ended = map(_parse_summary, local_lighthouses.kept_reports())
     summaries = [summary for summary in (*running.values(), *ended) if summary is not None]
-    return summaries, [here for here, summary in running.items() if summary is None]
+    without_summary = [lighthouse for lighthouse, summary in running.items() if summary is None]
+    return summaries, without_summary
 
 
 def last_ended(job_id: str | None) -> Summary:
@@ -48,53 +52,55 @@ def last_ended(job_id: str | None) -> Summary:
 
     Raises ConfigError if none was saved, or if it is damaged.
     """
-    summary = _summary_in(local_lighthouses.kept_report(job_id))
+    summary = _parse_summary(local_lighthouses.kept_report(job_id))
     if summary is None:
         raise ConfigError("what was kept of the job that ended last is damaged")
     return summary
 
 
-def how_to_name(here: LocalLighthouse, among: Sequence[LocalLighthouse]) -> str:
+def how_to_name(lighthouse: LocalLighthouse, among: Sequence[LocalLighthouse]) -> str:
     """Return the options that select this job, with its script and start time in a `#` comment."""
-    is_name_shared = sum(other.job_id == here.job_id for other in among) > 1
+    is_name_shared = sum(other.job_id == lighthouse.job_id for other in among) > 1
     # The job id `default` selects nothing, since it is the same as naming no job.
-    needs_address = is_name_shared or here.job_id == "default"
-    address = urlsplit(here.url).netloc if needs_address else None
-    options = option_words(lighthouse=address, job=here.job_id)
-    summary = _summary_of(here, job_token()) or {}
+    needs_address = is_name_shared or lighthouse.job_id == "default"
+    address = urlsplit(lighthouse.url).netloc if needs_address else None
+    options = option_words(lighthouse=address, job=lighthouse.job_id)
+    summary = _fetch_summary(lighthouse, job_token()) or {}
     if not summary.get("script"):
         return options
     started = datetime.datetime.fromtimestamp(summary["started_at"]).strftime("%b %d %H:%M:%S")
     return one_line(f"{options}  # {summary['script']}, started {started}")
 
 
-def _summary_of(here: LocalLighthouse, given: bytes | None) -> Summary | None:
+def _fetch_summary(lighthouse: LocalLighthouse, given_token: bytes | None) -> Summary | None:
     """Return the job's summary, or None if its lighthouse has just ended or has another token."""
-    for token in _tokens_for(here, given):
-        credentials = Credentials(job_id=here.job_id, token=token)
-        target = LinkTarget(url=here.url, credentials=credentials, connect_timeout_s=ANSWER_S)
+    for token in _possible_tokens(lighthouse, given_token):
+        credentials = Credentials(job_id=lighthouse.job_id, token=token)
+        target = LinkTarget(
+            url=lighthouse.url, credentials=credentials, connect_timeout_s=STATUS_TIMEOUT_S
+        )
         with contextlib.suppress(EverstepError):
             summary: Summary = job_status(target)["summary"]
             return summary
     return None
 
 
-def _tokens_for(here: LocalLighthouse, given: bytes | None) -> list[bytes]:
+def _possible_tokens(lighthouse: LocalLighthouse, given_token: bytes | None) -> list[bytes]:
     """Return the tokens that the job may have, the likeliest first."""
     tokens = []
-    if here.token_file:
+    if lighthouse.token_file:
         # The file may be gone by now, and the user may have given a copy of it.
         with contextlib.suppress(ConfigError):
-            tokens.append(job_token(token_file=here.token_file))
-    elif here.is_private:
+            tokens.append(job_token(token_file=lighthouse.token_file))
+    elif lighthouse.is_private:
         # The lighthouse listens on loopback only, and uses the token that Everstep has made for
         # this user's local jobs.
         tokens.append(local_lighthouses.own_token().encode())
-    return [token for token in dict.fromkeys([*tokens, given]) if token is not None]
+    return [token for token in dict.fromkeys([*tokens, given_token]) if token is not None]
 
 
-def _summary_in(report: str) -> Summary | None:
-    data = _DATA.search(report)
+def _parse_summary(report: str) -> Summary | None:
+    data = _REPORT_DATA.search(report)
     try:
         summary: Summary | None = msgspec.json.decode(data[1])["summary"] if data else None
     except msgspec.DecodeError:

@@ -1,9 +1,8 @@
 """Keeps track of the lighthouses that this user's agents run on this machine.
 
-An *agent* is an `everstep run` process. If an agent starts a lighthouse (the job's coordinating
-server), it protects the lighthouse with a token. Otherwise every user of the machine could end the
-job. The job's other agents and `everstep status` read the token from the folder
-$TMPDIR/everstep-UID, which only this user can open. The folder also holds:
+An agent (`everstep run`) that starts a lighthouse protects it with a token. Otherwise every user of
+the machine could end the job. The job's other agents and `everstep status` read the token from the
+folder $TMPDIR/everstep-UID, which only this user can open. The folder also holds:
 
 - an *entry* for each lighthouse: a file named after its port, with its address and its job;
 - the *reports* (saved web pages) of the last jobs that ended.
@@ -24,7 +23,7 @@ import msgspec
 from everstep.errors import ConfigError
 from everstep.settings.config import is_loopback
 
-CONNECT_S = 1.0
+CONNECT_TIMEOUT_S = 1.0
 REPORTS_MAX = 20
 
 
@@ -52,11 +51,11 @@ def own_token() -> str:
     """
     path = _folder() / "token"
     if not path.exists():
-        mine = _written(path, secrets.token_urlsafe(32).encode())
+        candidate = _write_temporary(path, secrets.token_urlsafe(32).encode())
         # If two agents get here at once, the token of the first one counts.
         with contextlib.suppress(FileExistsError):
-            os.link(mine, path)
-        mine.unlink()
+            os.link(candidate, path)
+        candidate.unlink()
     return path.read_text(encoding="utf-8")
 
 
@@ -68,14 +67,13 @@ def is_own(token: bytes) -> bool:
         return False
 
 
-def announce(here: LocalLighthouse) -> None:
+def announce(entry: LocalLighthouse) -> None:
     """Write the entry of a lighthouse that is listening now. Raises ConfigError if that fails."""
-    path = _path(here.url)
-    _written(path, msgspec.json.encode(here)).replace(path)
+    write_file(_entry_path(entry.url), msgspec.json.encode(entry))
 
 
-def forget(here: LocalLighthouse) -> None:
-    _path(here.url).unlink(missing_ok=True)
+def forget(entry: LocalLighthouse) -> None:
+    _entry_path(entry.url).unlink(missing_ok=True)
 
 
 def find(url: str) -> LocalLighthouse | None:
@@ -83,19 +81,19 @@ def find(url: str) -> LocalLighthouse | None:
     # A list of several addresses never names the lighthouse of an agent.
     if "," in url or not is_loopback(urlsplit(url).hostname or ""):
         return None
-    here = _read(_path(url))
-    return here if here is not None and here.is_private else None
+    entry = _read_entry(_entry_path(url))
+    return entry if entry is not None and entry.is_private else None
 
 
 def token_for(url: str) -> bytes | None:
     """Return this user's token if one of this user's live agents runs the lighthouse at `url`."""
     try:
-        here = find(url)
+        entry = find(url)
     except ConfigError:
         # If the folder is unusable, no agent can have announced itself in it.
         return None
     # An agent that was killed leaves its entry, and another lighthouse may have the port by now.
-    if here is None or not Path(f"/proc/{here.pid}").exists():
+    if entry is None or not Path(f"/proc/{entry.pid}").exists():
         return None
     return own_token().encode()
 
@@ -108,13 +106,15 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
     found: dict[object, LocalLighthouse] = {}
     # Entries are named after ports. A report's name may begin with a digit, but ends in ".html".
     for path in sorted(_folder().glob("[0-9]*[0-9]")):
-        here = _read(path)
-        if here is not None and _answers(here.url):
+        entry = _read_entry(path)
+        if entry is None:
+            continue
+        if _is_listening(entry.url):
             # Under failover each agent of a job has an entry. Only the first of them is returned.
-            found.setdefault((here.job_id, here.endpoints or here.url), here)
-        elif here is not None:
+            found.setdefault((entry.job_id, entry.endpoints or entry.url), entry)
+        else:
             path.unlink(missing_ok=True)
-    return [here for here in found.values() if job_id in (None, here.job_id)]
+    return [entry for entry in found.values() if job_id in (None, entry.job_id)]
 
 
 def keep_report(job_id: str, report: str) -> None:
@@ -122,9 +122,8 @@ def keep_report(job_id: str, report: str) -> None:
 
     Raises ConfigError if the page cannot be written.
     """
-    path = _report_path(job_id)
-    _written(path, report.encode()).replace(path)
-    for old in sorted(_folder().glob("*.html"), key=_written_at)[:-REPORTS_MAX]:
+    write_file(_report_path(job_id), report.encode())
+    for old in sorted(_folder().glob("*.html"), key=_modified_at)[:-REPORTS_MAX]:
         old.unlink(missing_ok=True)
 
 
@@ -134,7 +133,7 @@ def kept_report(job_id: str | None) -> str:
     Raises ConfigError if there is none.
     """
     kept = _folder().glob("*.html") if job_id is None else [_report_path(job_id)]
-    newest = max(kept, key=_written_at, default=None)
+    newest = max(kept, key=_modified_at, default=None)
     if newest is None or not newest.exists():
         name = f"job {job_id}" if job_id is not None else "job of yours"
         raise ConfigError(
@@ -166,26 +165,26 @@ def temporary_folder() -> Path:
         ) from error
 
 
-def own_file(name: str) -> Path:
+def path_in_folder(name: str) -> Path:
     """Return the path of a file in the folder. Raises ConfigError if the folder is unusable."""
     return _folder() / name
 
 
 def write_file(path: Path, content: bytes) -> None:
     """Replace a file in the folder atomically. Raises ConfigError if that cannot be written."""
-    _written(path, content).replace(path)
+    _write_temporary(path, content).replace(path)
 
 
 def newest_files(pattern: str) -> list[Path]:
-    """Return the folder's files that match, the newest first. Raises as `own_file` does."""
-    return sorted(_folder().glob(pattern), key=_written_at, reverse=True)
+    """Return the folder's files that match, the newest first. Raises as `_folder` does."""
+    return sorted(_folder().glob(pattern), key=_modified_at, reverse=True)
 
 
 def _report_path(job_id: str) -> Path:
     return _folder() / f"{hashlib.sha256(job_id.encode()).hexdigest()[:16]}.html"
 
 
-def _written_at(path: Path) -> int:
+def _modified_at(path: Path) -> int:
     """Return when the file was written, in ns, or 0 if another process has just removed it."""
     try:
         return path.stat().st_mtime_ns
@@ -193,16 +192,16 @@ def _written_at(path: Path) -> int:
         return 0
 
 
-def _answers(url: str) -> bool:
+def _is_listening(url: str) -> bool:
     parts = urlsplit(url)
     try:
-        socket.create_connection((parts.hostname, parts.port or 0), CONNECT_S).close()
+        socket.create_connection((parts.hostname, parts.port or 0), CONNECT_TIMEOUT_S).close()
     except OSError:
         return False
     return True
 
 
-def _path(url: str) -> Path:
+def _entry_path(url: str) -> Path:
     return _folder() / str(urlsplit(url).port)
 
 
@@ -219,14 +218,15 @@ def _folder() -> Path:
         raise ConfigError(
             f"{folder} cannot be made: {error.strerror}; set TMPDIR to a folder of yours"
         ) from error
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or status.st_mode & 0o077:
+    is_open_to_others = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or is_open_to_others:
         raise ConfigError(
             f"{folder} must be a folder that is yours alone: remove it, or set TMPDIR to another"
         )
     return folder
 
 
-def _written(path: Path, content: bytes) -> Path:
+def _write_temporary(path: Path, content: bytes) -> Path:
     """Write the content to a new file beside `path`, with mode 0600, and return that file.
 
     If that fails, raise ConfigError and leave no file behind.
@@ -244,7 +244,7 @@ def _written(path: Path, content: bytes) -> Path:
     return Path(name)
 
 
-def _read(path: Path) -> LocalLighthouse | None:
+def _read_entry(path: Path) -> LocalLighthouse | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=LocalLighthouse)
     except (OSError, msgspec.MsgspecError):

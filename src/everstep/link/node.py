@@ -52,23 +52,23 @@ from everstep.link import codec
 from everstep.link.client import LinkClient
 from everstep.link.dial import LinkTarget
 
-LEAVE_S = 2.0
+LEAVE_TIMEOUT_S = 2.0
 # A node that waits for a round logs a warning after this time without news.
-SAY_AFTER_S = 2.0
+WARN_AFTER_S = 2.0
 # A newly started lighthouse keeps places free until the job's previous nodes have had time to
 # reconnect. A waiting node cannot tell whether that is why it waits, or whether it is a spare. So
 # its warnings begin with these words.
-MAY_BE_BRIEF = "waiting: for some seconds if the lighthouse has just started or moved"
+WAITING_PREFIX = "waiting: for some seconds if the lighthouse has just started or moved"
 
 log = logging.getLogger("everstep.rendezvous")
 
 
 # Each replica group of a node has its own client. The cache limits them to one warning in total.
 @functools.cache
-def _say_spare() -> None:
+def _warn_spare_once() -> None:
     log.warning(
         "%s. If this lasts, this node is a spare, and takes the place of the first that fails",
-        MAY_BE_BRIEF,
+        WAITING_PREFIX,
     )
 
 
@@ -102,13 +102,13 @@ class NodeClient:
         # The condition's lock guards this state machine and the fields below it.
         self._machine = NodeMachine(group, spec)
         self._client: LinkClient[ToNode] = LinkClient(target, self, codec.decode_to_node)
-        self._beating: asyncio.Task[None] | None = None
+        self._heartbeat_task: asyncio.Task[None] | None = None
         self._error: Exception | None = None
         # Maps a worker's name at the lighthouse to its EVERSTEP_WORKER, if `worker_started` was
         # given a pid.
-        self._tokens: dict[str, str] = {}
-        # When the link was lost. It is None while a link is open, and before the first one.
-        self._closed_at: float | None = None
+        self._local_names: dict[str, str] = {}
+        # This is None while a link is open, and before the first one.
+        self._link_lost_at: float | None = None
 
     def __enter__(self) -> "NodeClient":
         self.start()
@@ -134,7 +134,7 @@ class NodeClient:
     def shutdown(self, reason: str = "") -> None:
         """Leave, and end the link and its thread."""
         self.leave(reason)
-        self._client.close(None, LEAVE_S)
+        self._client.close(None, LEAVE_TIMEOUT_S)
 
     # ---- rounds
 
@@ -165,16 +165,15 @@ class NodeClient:
                 if self._machine.stage is NodeStage.IDLE:
                     # A round formed and ended again before this thread woke up.
                     self._send(self._machine.join())
-                host = self._machine.round_to_host
-                if host is not None:
-                    self._host(host, open_store)
+                round_to_host = self._machine.round_to_host
+                if round_to_host is not None:
+                    self._host_store(round_to_host, open_store)
                     continue
-                # `_wait_max_s` is None unless the link is lost, and raises if that lasts too long.
-                has_news = self._changed.wait(min(SAY_AFTER_S, self._wait_max_s() or SAY_AFTER_S))
+                has_news = self._wait_for_news()
                 if not has_news and not has_warned:
-                    has_warned = self._say_who_is_missing()
+                    has_warned = self._warn_who_is_missing()
 
-    def _say_who_is_missing(self) -> bool:
+    def _warn_who_is_missing(self) -> bool:
         """Log what this node waits for.
 
         Without a link, log nothing and return False. The link's own warning is then more useful.
@@ -184,12 +183,12 @@ class NodeClient:
             return False
         # With `any_group`, the lighthouse may send this node to any group that lacks a node.
         if spec.any_group and spec.max_nodes == 1:
-            _say_spare()
+            _warn_spare_once()
         elif spec.any_group:
             log.warning(
                 "%s. If this lasts: a replica group needs %d nodes; "
                 "if all groups have them, this one is a spare",
-                MAY_BE_BRIEF,
+                WAITING_PREFIX,
                 spec.min_nodes,
             )
         elif spec.min_nodes > 1:
@@ -202,11 +201,11 @@ class NodeClient:
             log.warning(
                 "%s. If this lasts, another node runs this already, and this one is its spare; "
                 "a replica group of its own needs another --replica-group-id",
-                MAY_BE_BRIEF,
+                WAITING_PREFIX,
             )
         return True
 
-    def _host(self, round_: RendezvousRound, open_store: Callable[[], str]) -> None:
+    def _host_store(self, round_: RendezvousRound, open_store: Callable[[], str]) -> None:
         """Open the round's store, and tell the lighthouse its address.
 
         The caller holds the lock. It is released while `open_store` runs, so that the link's
@@ -219,21 +218,21 @@ class NodeClient:
             self._changed.acquire()
         self._send(self._machine.hosted(round_, address))
 
-    def _wait_max_s(self) -> float | None:
-        """Return how much longer to wait for a lost lighthouse, or None if the link is not lost.
+    def _wait_for_news(self) -> bool:
+        """Wait for a change, for WARN_AFTER_S at most. Return whether there was one.
 
-        Raises LighthouseUnreachable if it has been away for the whole join timeout.
+        Raises LighthouseUnreachable if the lighthouse has been away for the whole join timeout.
         """
         # The wait for the first link is limited by the target's connect timeout instead.
-        if self._closed_at is None:
-            return None
-        left = self._closed_at + self._machine.spec.join_timeout_s - time.monotonic()
-        if left <= 0:
+        if self._link_lost_at is None:
+            return self._changed.wait(WARN_AFTER_S)
+        remaining_s = self._link_lost_at + self._machine.spec.join_timeout_s - time.monotonic()
+        if remaining_s <= 0:
             raise LighthouseUnreachable(
                 f"no lighthouse at {self.target.url} for {self._machine.spec.join_timeout_s:g} s "
                 "while this node waits for a round: start it again, or correct the endpoint"
             )
-        return left
+        return self._changed.wait(min(WARN_AFTER_S, remaining_s))
 
     def leave_round(self, reason: str = "") -> bool:
         """End this node's round, so that all may join the next. Return False without a link."""
@@ -336,7 +335,7 @@ class NodeClient:
         name = worker if pid is None else worker_name(worker, pid)
         with self._changed:
             if name != worker:
-                self._tokens[name] = worker
+                self._local_names[name] = worker
             self._send(self._machine.worker_started(name))
 
     def worker_ended(self, worker: str, detail: str, *, is_clean: bool = False) -> None:
@@ -350,8 +349,11 @@ class NodeClient:
         was not started here.
         """
         with self._changed:
-            name = next((name for name, token in self._tokens.items() if token == worker), worker)
-            self._tokens.pop(name, None)
+            name = next(
+                (name for name, local_name in self._local_names.items() if local_name == worker),
+                worker,
+            )
+            self._local_names.pop(name, None)
             self._send(self._machine.worker_ended(WorkerEnded(name, detail, is_clean)))
 
     def report(self, report: Report) -> bool:
@@ -372,10 +374,12 @@ class NodeClient:
         Any thread may call this, and it never blocks.
         """
         with self._changed:
-            # `send` returns "" if it has queued the message, and otherwise why it has dropped it.
-            return self._machine.is_registered and not self._client.send(NodeHeartbeat(news))
+            if not self._machine.is_registered:
+                return False
+            why_dropped = self._client.send(NodeHeartbeat(news))
+            return not why_dropped
 
-    def _answer_logs(self, number: int) -> None:
+    def _send_logs(self, number: int) -> None:
         self._client.send(LogsShown(number, self.show_logs()))
 
     # ---- the link's thread
@@ -384,46 +388,47 @@ class NodeClient:
 
     def on_open(self) -> None:
         with self._changed:
-            self._closed_at = None
+            self._link_lost_at = None
             self._send(self._machine.link_up())
             self._changed.notify_all()
 
     def on_message(self, message: ToNode) -> None:
         match message:
             case VouchFor(worker):
-                self._client.send(Vouched(worker, self.vouch(self._tokens.get(worker, worker))))
+                process_state = self.vouch(self._local_names.get(worker, worker))
+                self._client.send(Vouched(worker, process_state))
             case Fence(worker):
-                self.on_fence(self._tokens.get(worker, worker))
+                self.on_fence(self._local_names.get(worker, worker))
             case ShowLogs(number):
                 # This gets its own thread, since a hanging file system must not silence this node.
-                threading.Thread(target=self._answer_logs, args=(number,), daemon=True).start()
+                threading.Thread(target=self._send_logs, args=(number,), daemon=True).start()
             case Incident():
                 self.on_incident(message)
             case Order():
                 self.on_order(message)
             case _:
-                self._hear(message)
+                self._pass_to_machine(message)
 
-    def _hear(self, message: ToNode) -> None:
+    def _pass_to_machine(self, message: ToNode) -> None:
         """Pass a message to the state machine, and wake up whoever waits for a change."""
         with self._changed:
-            was = self._machine.stage
+            stage_before = self._machine.stage
             self._send(self._machine.receive(message))
             if isinstance(message, NodeWelcome):
-                self._stop_beating()
-                self._beating = asyncio.get_running_loop().create_task(
-                    self._beat(message.heartbeat_interval_s)
+                self._stop_heartbeats()
+                self._heartbeat_task = asyncio.get_running_loop().create_task(
+                    self._send_heartbeats(message.heartbeat_interval_s)
                 )
-            if was is NodeStage.MEMBER and self._machine.stage is NodeStage.IDLE:
+            if stage_before is NodeStage.MEMBER and self._machine.stage is NodeStage.IDLE:
                 refusal = self._machine.refusal
                 why = self._machine.why_dissolved or (refusal.detail if refusal else "")
                 log.info("round over node=%s reason=%r", self._machine.spec.node_id, why)
             self._changed.notify_all()
 
     def on_close(self, detail: str) -> None:  # noqa: ARG002
-        self._stop_beating()
+        self._stop_heartbeats()
         with self._changed:
-            self._closed_at = time.monotonic()
+            self._link_lost_at = time.monotonic()
             self._machine.link_down()
             self._changed.notify_all()
 
@@ -432,14 +437,14 @@ class NodeClient:
             self._error = error
             self._changed.notify_all()
 
-    async def _beat(self, interval_s: float) -> None:
+    async def _send_heartbeats(self, interval_s: float) -> None:
         while True:
             await asyncio.sleep(interval_s)
             self._client.send(NodeHeartbeat())
 
-    def _stop_beating(self) -> None:
-        if self._beating is not None:
-            self._beating.cancel()
+    def _stop_heartbeats(self) -> None:
+        if self._heartbeat_task is not None:
+            self._heartbeat_task.cancel()
 
     # ---- under the lock
 

@@ -26,22 +26,21 @@ from urllib.parse import quote, unquote, urlsplit
 from everstep.core.commands import option_words
 from everstep.core.status import explanation
 from everstep.core.status.alarms import Alarm
-from everstep.link.dial import LinkTarget, why
+from everstep.link.dial import LinkTarget, describe_error
 from everstep.settings.config import is_loopback
 from everstep.settings.receiver import Receiver
 
-# The timeout for delivering one notification.
-SEND_S = 20.0
+SEND_TIMEOUT_S = 20.0
 # A notification that has failed is sent again after these pauses.
 RETRY_PAUSES_S = (2.0, 30.0, 300.0)
 # While this many notifications wait to be sent, further ones are dropped.
-WAITING_MAX = 20
+QUEUED_MAX = 20
 # Slack cuts longer messages, and Discord refuses them beyond 2000 characters.
 BODY_CHARS_MAX = 3500
 DISCORD_CHARS_MAX = 1700
 TEAMS_HOSTS = (".logic.azure.com", ".powerplatform.com", ".webhook.office.com")
 DISCORD_HOSTS = ("discord.com", "discordapp.com")
-_NO_WIDTH = "\u200b"
+_ZERO_WIDTH_SPACE = "\u200b"
 
 log = logging.getLogger("everstep.notify")
 
@@ -59,10 +58,10 @@ class Notification(NamedTuple):
 class NotDelivered(Exception):
     """A delivery has failed. The error message never shows the receiver's URL or command."""
 
-    def __init__(self, why_not: str, *, may_pass: bool) -> None:
-        super().__init__(why_not)
+    def __init__(self, reason: str, *, is_retryable: bool) -> None:
+        super().__init__(reason)
         # True if a retry may succeed, and would not deliver the notification twice.
-        self.may_pass = may_pass
+        self.is_retryable = is_retryable
 
 
 class Sender:
@@ -80,7 +79,7 @@ class Sender:
 
     def send(self, notification: Notification) -> None:
         """Queue a notification. This never blocks."""
-        if self._queue.qsize() < WAITING_MAX:
+        if self._queue.qsize() < QUEUED_MAX:
             self._queue.put(notification)
         else:
             log.warning("not notified that %s: too many wait to be sent", notification.alarm.title)
@@ -91,25 +90,26 @@ class Sender:
         self._queue.put(None)
 
     def close(self) -> None:
-        """Call `end`, and wait for the thread, at most slightly longer than SEND_S."""
+        """Call `end`, and wait for the thread, at most slightly longer than SEND_TIMEOUT_S."""
         self.end()
-        self._thread.join(SEND_S + 1.0)
+        self._thread.join(SEND_TIMEOUT_S + 1.0)
         if self._thread.is_alive():
             log.warning("the receiver of --notify has not taken the last notification in time")
 
     def _run(self) -> None:
         while (notification := self._queue.get()) is not None:
-            self._deliver(notification)
+            self._deliver_with_retries(notification)
 
-    def _deliver(self, notification: Notification) -> None:
+    def _deliver_with_retries(self, notification: Notification) -> None:
         title = notification.alarm.title
         for pause_s in (*RETRY_PAUSES_S, None):
+            is_first_try = pause_s == RETRY_PAUSES_S[0]
             is_last_try = pause_s is None or self._is_closing.is_set()
             try:
                 deliver(self._receiver, notification)
             except NotDelivered as error:
                 # A failed first try is repeated even while the Sender closes, without the pause.
-                if error.may_pass and (not is_last_try or pause_s == RETRY_PAUSES_S[0]):
+                if error.is_retryable and (is_first_try or not is_last_try):
                     self._is_closing.wait(pause_s)
                     continue
                 log.warning("not notified that %s: the receiver of --notify %s", title, error)
@@ -157,16 +157,16 @@ def _shortened(body: str, chars_max: int) -> str:
 
 def _as_code(text: str) -> str:
     """Wrap the text in a Markdown code block. Zero-width spaces defuse its fences and @mentions."""
-    text = re.sub(r"`(?=`)", f"`{_NO_WIDTH}", text)
-    text = re.sub(r"(?<!\w)@", f"@{_NO_WIDTH}", text)
+    text = re.sub(r"`(?=`)", f"`{_ZERO_WIDTH_SPACE}", text)
+    text = re.sub(r"(?<!\w)@", f"@{_ZERO_WIDTH_SPACE}", text)
     return f"```\n{text}\n```"
 
 
 def _adaptive_card(notification: Notification) -> dict[str, Any]:
     """Return a message for Teams. A TextRun, unlike a TextBlock, is not read as Markdown."""
-    body = _shortened(notification.body, BODY_CHARS_MAX).replace("<", f"<{_NO_WIDTH}")
+    body = _shortened(notification.body, BODY_CHARS_MAX).replace("<", f"<{_ZERO_WIDTH_SPACE}")
     # A card takes {{...}} for a formula that formats a date.
-    body = body.replace("{", f"{{{_NO_WIDTH}")
+    body = body.replace("{", f"{{{_ZERO_WIDTH_SPACE}")
     blocks = [
         {"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]}
         for line in (notification.first_line, *body.splitlines())
@@ -189,9 +189,8 @@ def _post(url: str, content: dict[str, Any]) -> None:
     headers = {"Content-Type": "application/json", "User-Agent": "everstep"}
     credentials, _, address = parts.netloc.rpartition("@")
     if credentials:
-        headers["Authorization"] = (
-            f"Basic {base64.b64encode(unquote(credentials).encode()).decode()}"
-        )
+        encoded = base64.b64encode(unquote(credentials).encode()).decode()
+        headers["Authorization"] = f"Basic {encoded}"
     request = urllib.request.Request(
         parts._replace(netloc=address).geturl(), json.dumps(content).encode(), headers
     )
@@ -199,17 +198,23 @@ def _post(url: str, content: dict[str, Any]) -> None:
     # use the proxies of the environment, and {} makes it use no proxy.
     proxies = urllib.request.ProxyHandler({} if is_loopback(parts.hostname or "") else None)
     try:
-        urllib.request.build_opener(proxies, _NoRedirects).open(request, timeout=SEND_S).close()
+        urllib.request.build_opener(proxies, _NoRedirects).open(
+            request, timeout=SEND_TIMEOUT_S
+        ).close()
     except urllib.error.HTTPError as error:
         error.close()
-        is_passing = error.code >= 500 or error.code == http.client.TOO_MANY_REQUESTS
-        raise NotDelivered(f"answers HTTP {error.code}", may_pass=is_passing) from None
+        is_temporary = error.code >= 500 or error.code == http.client.TOO_MANY_REQUESTS
+        raise NotDelivered(f"answers HTTP {error.code}", is_retryable=is_temporary) from None
     except urllib.error.URLError as error:
-        reason = why(error.reason) if isinstance(error.reason, OSError) else "no connection"
-        raise NotDelivered(f"cannot be reached ({reason})", may_pass=True) from None
+        reason = (
+            describe_error(error.reason) if isinstance(error.reason, OSError) else "no connection"
+        )
+        raise NotDelivered(f"cannot be reached ({reason})", is_retryable=True) from None
     except (OSError, ValueError, http.client.HTTPException) as error:
         # The request was sent and may have been accepted, so a retry could notify twice.
-        raise NotDelivered(f"gives no answer ({type(error).__name__})", may_pass=False) from None
+        raise NotDelivered(
+            f"gives no answer ({type(error).__name__})", is_retryable=False
+        ) from None
 
 
 # ---- a command
@@ -222,16 +227,20 @@ def _run_command(command: str, text: str) -> None:
             command, shell=True, stdin=subprocess.PIPE, start_new_session=True
         )
     except (OSError, ValueError) as error:
-        raise NotDelivered(f"cannot be started ({type(error).__name__})", may_pass=True) from None
+        raise NotDelivered(
+            f"cannot be started ({type(error).__name__})", is_retryable=True
+        ) from None
     try:
-        process.communicate(text.encode(errors="replace"), timeout=SEND_S)
+        process.communicate(text.encode(errors="replace"), timeout=SEND_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
-        raise NotDelivered(f"has not ended within {SEND_S:g} s", may_pass=False) from None
+        raise NotDelivered(
+            f"has not ended within {SEND_TIMEOUT_S:g} s", is_retryable=False
+        ) from None
     if process.returncode:
-        raise NotDelivered(f"ends with exit code {process.returncode}", may_pass=False)
+        raise NotDelivered(f"ends with exit code {process.returncode}", is_retryable=False)
 
 
 # ---- the text

@@ -8,8 +8,6 @@
 A subscription yields every event once and in order, also across reconnects. A thread of its own
 reads from the lighthouse, and pauses while the consumer is slow. If the lighthouse has discarded
 the next event meanwhile, the consumer gets a `resync` event, which holds the job's present state.
-
-A *target* holds the URLs of one or more lighthouses, the job's name and the token.
 """
 
 import asyncio
@@ -32,11 +30,17 @@ from everstep.core.status.alarms import Answer, Ask
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.link import auth
-from everstep.link.dial import CONNECT_S, LinkTarget, page_instead, trust, why
+from everstep.link.dial import (
+    CONNECT_TIMEOUT_S,
+    LinkTarget,
+    client_tls_context,
+    describe_error,
+    not_a_lighthouse_message,
+)
 from everstep.net import fork_guard
-from everstep.net.peer_auth import tune
+from everstep.net.peer_auth import set_tcp_options
 
-PATH = "/api/v1/events"
+EVENTS_PATH = "/api/v1/events"
 # This is aiohttp's answer to a path that it does not know.
 NO_SUCH_ROUTE = "404: Not Found"
 # Under failover, an agent sets this header when it answers a request itself, because it has no
@@ -44,18 +48,19 @@ NO_SUCH_ROUTE = "404: Not Found"
 NOBODY_LEADS = "Everstep-Nobody-Leads"
 # One line must hold the `resync` event of a very large job.
 LINE_BYTES_MAX = 16 << 20
+ERROR_TEXT_BYTES_MAX = 500
 QUEUE_MAX = 1024
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
 # A stream that is silent for this long is reopened. The lighthouse sends a keepalive every 10 s.
-SILENT_S = 30.0
+SILENCE_TIMEOUT_S = 30.0
 # The interval at which a thread that is blocked on the queue checks whether to stop waiting.
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 # With several lighthouses, the connect timeout after which the next one is tried.
-NEXT_S = 1.5
+TRY_NEXT_AFTER_S = 1.5
 
 log = logging.getLogger("everstep.link")
-_decode = msgspec.json.Decoder(JobEvent).decode
+_decode_event = msgspec.json.Decoder(JobEvent).decode
 
 
 def ask(target: LinkTarget, request: str, **query: str) -> str:
@@ -74,7 +79,7 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
     and LighthouseUnreachable.
     """
     path = f"/api/v1/{request}?{urlencode({'job': target.credentials.job_id, **query})}"
-    return _request(target, "POST", path, "operate")
+    return _request_in_turn(target, "POST", path, "operate")
 
 
 def due_alarms(target: LinkTarget, wanted: Ask) -> Answer:
@@ -91,12 +96,12 @@ def lighthouse_status(target: LinkTarget) -> dict[str, Any]:
 
     Raises as `ask` does.
     """
-    text = _request(target, "GET", "/api/v1/status", "read")
+    text = _request_in_turn(target, "GET", "/api/v1/status", "read")
     with contextlib.suppress(msgspec.DecodeError):
         status = msgspec.json.decode(text, type=dict[str, Any])
         if "jobs" in status:
             return status
-    raise ConfigError(page_instead(target.url))
+    raise ConfigError(not_a_lighthouse_message(target.url))
 
 
 def job_status(target: LinkTarget) -> dict[str, Any]:
@@ -117,7 +122,7 @@ def job_report(target: LinkTarget) -> str:
 
     Raises as `ask` does.
     """
-    return _request(
+    return _request_in_turn(
         target, "GET", f"/api/v1/report?{urlencode({'job': target.credentials.job_id})}", "read"
     )
 
@@ -133,7 +138,7 @@ def connect(target: LinkTarget, url: str, timeout_s: float) -> http.client.HTTPC
     if parts.scheme == "https":
         host = parts.hostname or ""
         connection = http.client.HTTPSConnection(
-            host, parts.port, timeout=timeout_s, context=trust(target)
+            host, parts.port, timeout=timeout_s, context=client_tls_context(target)
         )
     connection.connect()
     return connection
@@ -147,13 +152,13 @@ def request(
     Raises OSError or HTTPException, and LighthouseRefused for a wrong token.
     """
     token = target.credentials.token
-    headers = (
-        {"Authorization": f"Bearer {auth.http_key(token, scope)}"} if token is not None else {}
-    )
+    headers = {}
+    if token is not None:
+        headers["Authorization"] = f"Bearer {auth.http_key(token, scope)}"
     connection.request(method, path, headers=headers)
     response = connection.getresponse()
     if response.status == http.client.UNAUTHORIZED:
-        raise auth.refused(token)
+        raise auth.bad_token_error(token)
     return response
 
 
@@ -167,16 +172,18 @@ def _check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: st
         http.client.NOT_IMPLEMENTED,
     )
     if (is_web_page and is_final) or has_no_such_method:
-        raise ConfigError(page_instead(url))
+        raise ConfigError(not_a_lighthouse_message(url))
 
 
-def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
+def _request_in_turn(target: LinkTarget, method: str, path: str, scope: str) -> str:
     """Try the target's lighthouses in turn, and return the text of the first that answers."""
     reasons = []
     for url in target.urls:
         try:
             is_last = url == target.urls[-1]
-            connection = connect(target, url, target.connect_timeout_s if is_last else NEXT_S)
+            connection = connect(
+                target, url, target.connect_timeout_s if is_last else TRY_NEXT_AFTER_S
+            )
             connection.sock.settimeout(target.connect_timeout_s)
             try:
                 response = request(connection, target, method, urlsplit(url).path + path, scope)
@@ -189,7 +196,7 @@ def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
             finally:
                 connection.close()
         except (OSError, http.client.HTTPException) as error:
-            reasons.append(why(error))
+            reasons.append(describe_error(error))
     else:
         raise LighthouseUnreachable(
             f"no lighthouse at {target.url}: {'; '.join(dict.fromkeys(reasons))}"
@@ -198,7 +205,7 @@ def _request(target: LinkTarget, method: str, path: str, scope: str) -> str:
         raise LighthouseUnreachable(text)
     if response.status != http.client.OK:
         if text == NO_SUCH_ROUTE and urlsplit(url).path:
-            raise ConfigError(page_instead(url))
+            raise ConfigError(not_a_lighthouse_message(url))
         if text == NO_SUCH_ROUTE and path.startswith("/api/v1/force-lead"):
             raise ConfigError(f"the lighthouse at {url} has no failover, so it leads already")
         if text == NO_SUCH_ROUTE:
@@ -233,7 +240,7 @@ class Subscription:
         # A None in the queue marks the end of the subscription.
         self._queue: queue.Queue[JobEvent | None] = queue.Queue(QUEUE_MAX)
         self._error: EverstepError | None = None
-        self._over = threading.Event()
+        self._closed = threading.Event()
         self._socket: socket.socket | None = None
         self._thread = threading.Thread(target=self._run, name="everstep-events", daemon=True)
 
@@ -250,7 +257,7 @@ class Subscription:
 
     def close(self) -> None:
         """End the iteration, also one that is waiting. Events that have arrived are dropped."""
-        self._over.set()
+        self._closed.set()
         with contextlib.suppress(queue.Empty):
             while True:
                 self._queue.get_nowait()
@@ -258,7 +265,7 @@ class Subscription:
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
         if self._thread.ident is not None:
-            self._thread.join(CONNECT_S)
+            self._thread.join(CONNECT_TIMEOUT_S)
 
     def __enter__(self) -> "Subscription":
         return self.open()
@@ -302,7 +309,7 @@ class Subscription:
     def _poll(self) -> JobEvent | Literal[False] | None:
         """Return the next event, False if there is none yet, or None if there will be no more."""
         try:
-            return self.next(LOOK_S)
+            return self.next(POLL_INTERVAL_S)
         except TimeoutError:
             return False
         except StopIteration:
@@ -314,32 +321,32 @@ class Subscription:
     def _run(self) -> None:
         unguard = fork_guard.guard(self._fds)
         try:
-            self._read_for_ever()
-        except EverstepError as ended:
-            self._error = ended
+            self._read_and_reconnect()
+        except EverstepError as error:
+            self._error = error
         finally:
             unguard()
             self._deliver(None)
 
     def _deliver(self, event: JobEvent | None) -> None:
         """Wait for room in the queue, and put the event in. After `close` only None gets in."""
-        while not self._over.is_set() or event is None:
+        while not self._closed.is_set() or event is None:
             with contextlib.suppress(queue.Full):
-                self._queue.put(event, timeout=LOOK_S)
+                self._queue.put(event, timeout=POLL_INTERVAL_S)
                 return
 
-    def _read_for_ever(self) -> None:
+    def _read_and_reconnect(self) -> None:
         """Deliver the events of one connection after the other, until the subscription ends."""
         give_up_at: float | None = time.monotonic() + self._target.connect_timeout_s
-        delay = RETRY_FIRST_S
+        backoff_s = RETRY_FIRST_S
         cursor = self._cursor
         last_reason = ""
-        while not self._over.is_set():
+        while not self._closed.is_set():
             try:
-                for event in self._events(cursor):
+                for event in self._read_stream(cursor):
                     # Once an event has arrived, the subscription never gives up.
                     give_up_at = None
-                    delay = RETRY_FIRST_S
+                    backoff_s = RETRY_FIRST_S
                     last_reason = ""
                     cursor = event.cursor
                     if self._kinds is None or event.kind in self._kinds:
@@ -348,17 +355,17 @@ class Subscription:
                     return
                 reason = "the lighthouse ended the stream"
             except (http.client.HTTPException, OSError, msgspec.MsgspecError, ValueError) as error:
-                reason = why(error)
-            if reason != last_reason and not self._over.is_set():
+                reason = describe_error(error)
+            if reason != last_reason and not self._closed.is_set():
                 log.info("no events lighthouse=%s reason=%s", self._target.url, reason)
             last_reason = reason
             if give_up_at is not None and time.monotonic() >= give_up_at:
                 raise LighthouseUnreachable(f"no events from {self._target.url}: {reason}")
             self._urls.rotate(-1)
-            self._over.wait(delay * random.uniform(0.5, 1.0))
-            delay = min(2 * delay, RETRY_MAX_S)
+            self._closed.wait(backoff_s * random.uniform(0.5, 1.0))
+            backoff_s = min(2 * backoff_s, RETRY_MAX_S)
 
-    def _events(self, cursor: str) -> Iterator[JobEvent]:
+    def _read_stream(self, cursor: str) -> Iterator[JobEvent]:
         """Open one connection, and yield its events after `cursor`.
 
         The format is server-sent events. Only the `data:` lines matter, and each event has one.
@@ -367,18 +374,17 @@ class Subscription:
         if cursor:
             query["after"] = cursor
         url = self._urls[0]
-        with contextlib.closing(connect(self._target, url, CONNECT_S)) as connection:
+        with contextlib.closing(connect(self._target, url, CONNECT_TIMEOUT_S)) as connection:
             self._socket = connection.sock
-            # Set the TCP options that detect a dead connection.
-            tune(connection.sock)
-            connection.sock.settimeout(SILENT_S)
-            if self._over.is_set():
+            set_tcp_options(connection.sock)
+            connection.sock.settimeout(SILENCE_TIMEOUT_S)
+            if self._closed.is_set():
                 return
-            path = f"{urlsplit(url).path}{PATH}?{urlencode(query)}"
+            path = f"{urlsplit(url).path}{EVENTS_PATH}?{urlencode(query)}"
             with request(connection, self._target, "GET", path, "read") as response:
                 _check_that_a_lighthouse_answers(response, url)
                 if response.status != http.client.OK:
-                    text = response.read(500).decode(errors="replace").strip()
+                    text = response.read(ERROR_TEXT_BYTES_MAX).decode(errors="replace").strip()
                     if response.status == http.client.NOT_FOUND:
                         raise ConfigError(
                             text or "no such page: is this a lighthouse of the same release?"
@@ -386,12 +392,10 @@ class Subscription:
                     raise http.client.HTTPException(f"HTTP {response.status} {text}")
                 while line := response.readline(LINE_BYTES_MAX):
                     if line.startswith(b"data:"):
-                        yield _decode(line.removeprefix(b"data:"))
+                        yield _decode_event(line.removeprefix(b"data:"))
 
     def _fds(self) -> list[int]:
         """Return the descriptors that a forked child must not keep."""
-        return (
-            [self._socket.fileno()]
-            if self._socket is not None and self._socket.fileno() >= 0
-            else []
-        )
+        if self._socket is None or self._socket.fileno() < 0:
+            return []
+        return [self._socket.fileno()]

@@ -16,14 +16,14 @@ from collections.abc import Callable, Mapping
 
 from everstep.core.types import QuorumId
 
-LOOK_INTERVAL_S = 0.5
+POLL_INTERVAL_S = 0.5
 # The minimum timeout of a probe. The kernel retransmits a SYN after 1 s and after 3 s.
-PROBE_S_MIN = 3.5
+PROBE_TIMEOUT_MIN_S = 3.5
 # With more ranks than this, only the peers whose rank differs from ours by a power of two are
 # probed. That includes this rank's two neighbours in a ring allreduce.
 PROBES_MAX = 64
 # A connection attempt that fails with one of these errors has got no answer from the host.
-SILENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
+NO_ANSWER_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -54,7 +54,7 @@ class PathWatch:
         waits: Callable[[], LongWait | None],
         report: Callable[[QuorumId, Mapping[int, str]], None],
     ) -> None:
-        self._waits = waits
+        self._current_wait = waits
         self._report = report
         self._task: asyncio.Task[None] | None = None
 
@@ -62,28 +62,28 @@ class PathWatch:
         self._task = loop.create_task(self._run())
 
     async def _run(self) -> None:
-        # The wait during which the last probe was made.
-        probed: LongWait | None = None
+        last_probed_wait: LongWait | None = None
         while True:
-            await asyncio.sleep(LOOK_INTERVAL_S)
-            wait = self._waits()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            wait = self._current_wait()
             if wait is None:
                 continue
-            due_s = wait.probe_after_s
-            if probed is not None and _is_same_collective(probed, wait):
+            due_after_s = wait.probe_after_s
+            if last_probed_wait is not None and _is_same_collective(last_probed_wait, wait):
                 # The wait doubles before each further probe, so a long reduction gets few probes.
-                due_s = 2 * probed.waited_s
-            if wait.waited_s < due_s:
+                due_after_s = 2 * last_probed_wait.waited_s
+            if wait.waited_s < due_after_s:
                 continue
-            probed = wait
+            last_probed_wait = wait
             silent = await _silent_ranks(wait)
             # The probe took time, and the wait may have ended meanwhile.
-            wait = self._waits()
-            if silent and wait is not None and wait.quorum_id == probed.quorum_id:
+            wait = self._current_wait()
+            if silent and wait is not None and wait.quorum_id == last_probed_wait.quorum_id:
                 took = f"after {wait.waited_s:.1f} s in a collective"
-                details = {
-                    rank: f"no answer from {wait.addresses[rank][0]}, {took}" for rank in silent
-                }
+                details = {}
+                for rank in silent:
+                    host, _ = wait.addresses[rank]
+                    details[rank] = f"no answer from {host}, {took}"
                 self._report(wait.quorum_id, details)
 
 
@@ -93,18 +93,18 @@ def _is_same_collective(one: LongWait, other: LongWait) -> bool:
 
 async def _silent_ranks(wait: LongWait) -> list[int]:
     """Probe the peers all at once, and return the ranks whose hosts do not answer in time."""
-    asked = {
-        rank: asyncio.ensure_future(_does_answer(*wait.addresses[rank]))
-        for rank in _ranks_to_ask(wait.rank, len(wait.addresses))
+    probes = {
+        rank: asyncio.ensure_future(_probe(*wait.addresses[rank]))
+        for rank in _ranks_to_probe(wait.rank, len(wait.addresses))
     }
-    await asyncio.wait(asked.values(), timeout=max(PROBE_S_MIN, wait.probe_after_s))
-    silent = [rank for rank, answer in asked.items() if not answer.done() or not answer.result()]
-    for answer in asked.values():
-        answer.cancel()
+    await asyncio.wait(probes.values(), timeout=max(PROBE_TIMEOUT_MIN_S, wait.probe_after_s))
+    silent = [rank for rank, probe in probes.items() if not probe.done() or not probe.result()]
+    for probe in probes.values():
+        probe.cancel()
     return silent
 
 
-async def _does_answer(host: str, port: int) -> bool:
+async def _probe(host: str, port: int) -> bool:
     """Return whether the host answers. A refused connection counts as an answer."""
     try:
         ipaddress.ip_address(host)
@@ -117,15 +117,16 @@ async def _does_answer(host: str, port: int) -> bool:
         try:
             await asyncio.get_running_loop().sock_connect(sock, (host, port))
         except OSError as error:
-            return error.errno not in SILENT
+            return error.errno not in NO_ANSWER_ERRNOS
     return True
 
 
-def _ranks_to_ask(rank: int, size: int) -> list[int]:
+def _ranks_to_probe(rank: int, size: int) -> list[int]:
     """Return the peers that this rank probes, of `size` ranks in all. See PROBES_MAX."""
     if size <= PROBES_MAX:
         return [other for other in range(size) if other != rank]
-    distances = [1 << k for k in range((size - 1).bit_length())]
+    # These are the powers of two below `size`.
+    distances = [2**exponent for exponent in range((size - 1).bit_length())]
     ahead = {(rank + distance) % size for distance in distances}
     behind = {(rank - distance) % size for distance in distances}
     return sorted((ahead | behind) - {rank})

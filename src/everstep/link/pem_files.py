@@ -26,13 +26,18 @@ def trusting(authorities: str | Path | None) -> ssl.SSLContext:
         return ssl.create_default_context(cafile=path)
 
 
-def present(context: ssl.SSLContext, certificate: str | Path, key: str | Path | None) -> None:
+def load_certificate(
+    context: ssl.SSLContext, certificate: str | Path, key: str | Path | None
+) -> None:
     """Load a certificate and its key into the context. With no `key`, both are in one file.
 
     Raises OSError if they cannot be loaded.
     """
-    with _for_openssl(certificate) as chain, _for_openssl(key or certificate) as secret:
-        context.load_cert_chain(chain, secret)
+    with (
+        _for_openssl(certificate) as certificate_path,
+        _for_openssl(key or certificate) as key_path,
+    ):
+        context.load_cert_chain(certificate_path, key_path)
 
 
 @contextlib.contextmanager
@@ -50,10 +55,11 @@ def _for_openssl(path: str | Path) -> Iterator[str]:
         lines = spelling.decoded(content).splitlines()
     except UnicodeDecodeError:
         lines = []
-    plain = "\n".join(filter(None, map(str.strip, lines))).encode()
-    # An old-style encrypted key ("Proc-Type:") is not converted. Its format requires an empty line,
-    # which the conversion would remove.
-    if not plain or plain == content.strip() or b"Proc-Type:" in plain:
+    plain = "\n".join(line.strip() for line in lines if line.strip()).encode()
+    needs_conversion = bool(plain) and plain != content.strip()
+    # The format of such a key requires an empty line, which the conversion would remove.
+    is_old_style_encrypted_key = b"Proc-Type:" in plain
+    if not needs_conversion or is_old_style_encrypted_key:
         yield str(path)
         return
     with open(memory_file("everstep-pem"), "wb") as copy:

@@ -9,7 +9,7 @@ import logging
 
 from everstep.core.rendezvous.node_messages import NodeSpec, Seat, SeatWish
 from everstep.link.dial import LinkTarget
-from everstep.link.node import MAY_BE_BRIEF, SAY_AFTER_S, NodeClient
+from everstep.link.node import WAITING_PREFIX, NodeClient
 
 log = logging.getLogger("everstep.launcher")
 
@@ -40,15 +40,13 @@ class SeatClient(NodeClient):
             while (seat := self.seat) is None:
                 self._raise_if_refused()
                 self._raise_if_closed()
-                # `_wait_max_s` is None unless the connection to the lighthouse is lost, and raises
-                # if that lasts too long.
-                has_news = self._changed.wait(min(SAY_AFTER_S, self._wait_max_s() or SAY_AFTER_S))
+                has_news = self._wait_for_news()
                 if not has_news and not has_warned and self.is_open:
                     has_warned = True
                     log.warning(
                         "%s. If this lasts, nodes are missing (this job needs %d; start it on "
                         "each, with the same --rdzv-id and address), or this node is a spare",
-                        MAY_BE_BRIEF,
+                        WAITING_PREFIX,
                         self._machine.spec.min_nodes,
                     )
         return seat

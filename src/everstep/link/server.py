@@ -24,7 +24,7 @@ from everstep.core.rendezvous.node_messages import FromNode
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.link import auth, codec
 from everstep.net import fork_guard
-from everstep.net.peer_auth import tune
+from everstep.net.peer_auth import set_tcp_options
 
 SEND_BYTES_MAX = 1 << 20
 # The maximum number of unauthenticated connections. Beyond it the oldest is cut, since a real
@@ -33,7 +33,7 @@ HANDSHAKES_MAX = 1024
 LINKS_MAX = 20_000
 # A link is dropped if its first message does not arrive within this time. The limit is generous,
 # since a member sends Hello when its first step begins, and may have data to load before.
-FIRST_WORD_S = 900.0
+FIRST_MESSAGE_TIMEOUT_S = 900.0
 # After a link is closed, the client has this long to read the last frames. Then the socket is cut.
 CLOSE_GRACE_S = 0.5
 
@@ -41,10 +41,9 @@ CLOSE_GRACE_S = 0.5
 _BINARY = 0x82
 _CLOSE = 0x88
 _PONG = 0x8A
-# After a frame of these types the connection is still open.
-_GOES_ON = (aiohttp.WSMsgType.BINARY, aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG)
+_STILL_OPEN_TYPES = (aiohttp.WSMsgType.BINARY, aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG)
 # A close frame holds 125 bytes: two for its code, and the rest for the reason.
-_CLOSE_BYTES_MAX = 123
+_CLOSE_REASON_BYTES_MAX = 123
 
 log = logging.getLogger("everstep.link")
 
@@ -72,8 +71,8 @@ class LinkServer:
 
     - `listener` gets the events of the links of replica groups (members).
     - `nodes` gets the events of the links of agents (the nodes' `everstep run`).
-    - `on_proven` is called with the HTTP request of each client that is accepted.
-    - `may_speak` returns False when another lighthouse may lead, and then nothing more is sent.
+    - `on_authenticated` is called with the HTTP request of each client that is accepted.
+    - `is_leading` returns False when another lighthouse may lead, and then nothing more is sent.
     - `doors` returns the addresses that forward to this lighthouse under failover. Clients get them
       in the handshake.
     """
@@ -85,9 +84,9 @@ class LinkServer:
         *,
         nodes: LinkListener[FromNode] | None = None,
         handshake_s: float = auth.HANDSHAKE_S,
-        first_word_s: float = FIRST_WORD_S,
-        on_proven: Callable[[web.Request], None] = lambda _: None,
-        may_speak: Callable[[], bool] = lambda: True,
+        first_message_timeout_s: float = FIRST_MESSAGE_TIMEOUT_S,
+        on_authenticated: Callable[[web.Request], None] = lambda _: None,
+        is_leading: Callable[[], bool] = lambda: True,
         doors: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         # Each role has a listener, and a decoder for its messages.
@@ -98,9 +97,9 @@ class LinkServer:
             self._roles["node"] = (nodes, codec.decode_from_node)
         self._token = token
         self._handshake_s = handshake_s
-        self._first_word_s = first_word_s
-        self._on_proven = on_proven
-        self._may_speak = may_speak
+        self._first_message_timeout_s = first_message_timeout_s
+        self._on_authenticated = on_authenticated
+        self._is_leading = is_leading
         self._doors = doors
         # The authenticated links, by number.
         self._links: dict[int, _Link] = {}
@@ -156,15 +155,15 @@ class LinkServer:
         link = _Link(next(self._numbers), transport, request.remote or "?")
         self._connections[link] = None
         try:
-            opening = await self._authenticate(link, websocket)
-            if isinstance(opening, Refused):
-                self._refuse(link, opening)
-            elif opening is not None:
-                self._on_proven(request)
-                await self._serve(link, websocket, opening)
+            outcome = await self._authenticate(link, websocket)
+            if isinstance(outcome, Refused):
+                self._refuse(link, outcome)
+            elif outcome is not None:
+                self._on_authenticated(request)
+                await self._serve(link, websocket, outcome)
             # Read until the other side closes. Closing a socket that has unread data would reset
             # the connection, and our last frames would be lost.
-            while link.why_closed and (await websocket.receive()).type in _GOES_ON:
+            while link.why_closed and (await websocket.receive()).type in _STILL_OPEN_TYPES:
                 pass
         finally:
             self._connections.pop(link, None)
@@ -173,7 +172,7 @@ class LinkServer:
 
     def send(self, message: codec.LinkMessage, links: Iterable[int]) -> None:
         """Queue a message on each of these links that is still open."""
-        if not self._may_speak():
+        if not self._is_leading():
             return
         frame: bytes | None = None
         for number in links:
@@ -182,7 +181,7 @@ class LinkServer:
                 continue
             if frame is None:
                 frame = _frame(_BINARY, codec.encode(message))
-            self._write(link, frame)
+            self._write_or_cut(link, frame)
 
     def close_link(self, number: int, reason: str) -> None:
         """Close a link after its queued frames. `listener.closed` is called after this returns."""
@@ -225,28 +224,29 @@ class LinkServer:
     async def _shake_hands(
         self, link: "_Link", websocket: web.WebSocketResponse
     ) -> auth.Answer | Refused | None:
-        asked = auth.challenge(self._token)
-        link.write(_frame(_BINARY, auth.encode(asked)))
+        challenge = auth.make_challenge(self._token)
+        link.write(_frame(_BINARY, auth.encode(challenge)))
         received = await websocket.receive()
         if received.type is aiohttp.WSMsgType.TEXT:
             raise RemoteProtocolError("a text frame")
         if received.type is not aiohttp.WSMsgType.BINARY:
             return None
         answer = auth.decode_from_client(received.data)
-        verdict = auth.judge(self._token, asked, answer)
+        verdict = auth.check_answer(self._token, challenge, answer)
         if isinstance(verdict, Refused):
             return verdict
         if answer.role not in self._roles:
             return Refused(
                 RefusalCode.BAD_CONFIG, f"there is nobody here to talk to a {answer.role}"
             )
-        if not self._may_speak():
+        if not self._is_leading():
             return Refused(RefusalCode.BUSY, "another lighthouse leads")
         listener, _ = self._roles[answer.role]
         refusal: Refused | None = listener.admit(answer.job_id)
         if refusal is not None:
             return refusal
-        link.write(_frame(_BINARY, auth.encode(auth.Accepted(verdict.mac, self._doors()))))
+        accepted = auth.Accepted(verdict.mac, self._doors())
+        link.write(_frame(_BINARY, auth.encode(accepted)))
         return answer
 
     def _refuse(self, link: "_Link", refusal: Refused) -> None:
@@ -260,13 +260,13 @@ class LinkServer:
         link.close(refusal.code.value)
 
     async def _serve(
-        self, link: "_Link", websocket: web.WebSocketResponse, opening: auth.Answer
+        self, link: "_Link", websocket: web.WebSocketResponse, answer: auth.Answer
     ) -> None:
         if self._is_closed:
             return
         self._links[link.number] = link
-        link.listener, link.decode = self._roles[opening.role]
-        link.listener.opened(link.number, opening.job_id)
+        link.listener, link.decode = self._roles[answer.role]
+        link.listener.opened(link.number, answer.job_id)
         detail = "the server failed"
         try:
             detail = await self._read(link, websocket)
@@ -275,11 +275,13 @@ class LinkServer:
 
     async def _read(self, link: "_Link", websocket: web.WebSocketResponse) -> str:
         """Pass on every message until the link ends. Return why it ended."""
-        why = f"not a word within {self._first_word_s:g} s"
-        silence = asyncio.get_running_loop().call_later(self._first_word_s, self._drop, link, why)
+        why = f"not a word within {self._first_message_timeout_s:g} s"
+        first_message_timer = asyncio.get_running_loop().call_later(
+            self._first_message_timeout_s, self._drop, link, why
+        )
         while True:
             received = await websocket.receive()
-            silence.cancel()
+            first_message_timer.cancel()
             if received.type is aiohttp.WSMsgType.BINARY:
                 if link.why_closed:
                     continue
@@ -291,7 +293,7 @@ class LinkServer:
             elif received.type is aiohttp.WSMsgType.PING:
                 # We answer pings ourselves. aiohttp would answer even after our close frame, and
                 # would wait for a slow reader.
-                self._write(link, _frame(_PONG, received.data))
+                self._write_or_cut(link, _frame(_PONG, received.data))
             elif received.type is aiohttp.WSMsgType.PONG:
                 pass
             elif received.type is aiohttp.WSMsgType.ERROR:
@@ -301,7 +303,7 @@ class LinkServer:
             else:
                 return link.why_closed or "the connection closed"
 
-    def _write(self, link: "_Link", frame: bytes) -> None:
+    def _write_or_cut(self, link: "_Link", frame: bytes) -> None:
         if not link.write(frame):
             log.warning(
                 "link dropped link=%d address=%s reason=%r",
@@ -343,17 +345,18 @@ class _Link:
         # Once the link is authenticated, its role decides on the listener and the decoder.
         self.listener: Any = None
         self.decode: Callable[[bytes], Any] = codec.decode_to_lighthouse
-        self.own_host: str = (transport.get_extra_info("sockname") or ("",))[0]
-        # `tune` sets the socket's TCP options, and returns its descriptor, or -1 if it has none.
-        self.fd = tune(transport.get_extra_info("socket"))
+        local_host, *_ = transport.get_extra_info("sockname") or ("",)
+        self.own_host: str = local_host
+        # The socket's descriptor, or -1 if it has none.
+        self.fd = set_tcp_options(transport.get_extra_info("socket"))
 
     def write(self, frame: bytes) -> bool:
         """Queue a frame. Return False if the link must be cut because its reader is too slow."""
         if self.why_closed or self.transport.is_closing():
             return True
-        waiting = self.transport.get_write_buffer_size()
-        if waiting > SEND_BYTES_MAX:
-            self.why_closed = f"it does not read: {waiting} bytes wait for it"
+        unsent_bytes = self.transport.get_write_buffer_size()
+        if unsent_bytes > SEND_BYTES_MAX:
+            self.why_closed = f"it does not read: {unsent_bytes} bytes wait for it"
             return False
         self.transport.write(frame)
         return True
@@ -364,7 +367,7 @@ class _Link:
             return
         self.why_closed = reason or "closed"
         # Shorten the reason without leaving half a character at its end.
-        text = reason.encode()[:_CLOSE_BYTES_MAX].decode(errors="ignore").encode()
+        text = reason.encode()[:_CLOSE_REASON_BYTES_MAX].decode(errors="ignore").encode()
         self.transport.write(
             _frame(_CLOSE, struct.pack("!H", aiohttp.WSCloseCode.POLICY_VIOLATION) + text)
         )

@@ -93,29 +93,30 @@ def target(
     url = settings.lighthouse
     job = settings.job_id
     token = settings.token
-    named = named_job(job_id)
-    here = _local(url, named) if token is None or url is None else None
-    if here is not None:
-        if token is None and url is None and here.token_file:
-            token = job_token(token_file=here.token_file)
-        url = url or here.url
+    given_job = named_job(job_id)
+    is_incomplete = token is None or url is None
+    local = _find_local_lighthouse(url, given_job) if is_incomplete else None
+    if local is not None:
+        if token is None and url is None and local.token_file:
+            token = job_token(token_file=local.token_file)
+        url = url or local.url
         # A private lighthouse listens on loopback only. All those of one user share one token.
-        if token is None and here.is_private:
+        if token is None and local.is_private:
             token = local_lighthouses.own_token().encode()
         # The settings have the job id "default" if the user has named no job.
-        job = here.job_id if job == "default" else job
+        job = local.job_id if job == "default" else job
     if url is None:
-        last = "`everstep why` shows how the last one ended"
-        which = f"named {named}" if named else "of yours"
+        hint = "`everstep why` shows how the last one ended"
+        which = f"named {given_job}" if given_job else "of yours"
         raise ConfigError(
-            f"which lighthouse? No job {which} runs here ({last}): "
+            f"which lighthouse? No job {which} runs here ({hint}): "
             "set EVERSTEP_LIGHTHOUSE, or give host:port"
         )
     known = known_nodes.last_seen_at(url, job) if settings.lighthouse else None
     if known is not None:
         # The job has failover. The node that the user named may be dead, so add the job's others.
-        urls = (*url.split(","), *(f"http://{voter}" for voter in known.voters))
-        url = ",".join(dict.fromkeys(urls))
+        voter_urls = [f"http://{voter}" for voter in known.voters]
+        url = ",".join(dict.fromkeys([*url.split(","), *voter_urls]))
         if token is None and known.has_own_token:
             token = local_lighthouses.own_token().encode()
     return LinkTarget(
@@ -127,7 +128,7 @@ def target(
     )
 
 
-def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:
+def _find_local_lighthouse(url: str | None, job_id: str | None) -> LocalLighthouse | None:
     """Return this user's local lighthouse at `url`, or else the one that serves `job_id`.
 
     A `job_id` of None matches every job. Raises ConfigError if several lighthouses match.
@@ -136,15 +137,14 @@ def _local(url: str | None, job_id: str | None) -> LocalLighthouse | None:
         return local_lighthouses.find(url)
     found = local_lighthouses.running(job_id)
     if len(found) > 1:
-        choices = "".join(f"\n  {local_jobs.how_to_name(here, found)}" for here in found)
+        choices = "".join(f"\n  {local_jobs.how_to_name(local, found)}" for local in found)
         raise ConfigError(f"{len(found)} jobs run here; say which:{choices}")
     return found[0] if found else None
 
 
 def line(event: JobEvent) -> str:
     """Return an event as one line for people: its local time, its kind and its details."""
-    # The slice cuts the microseconds to milliseconds.
-    when = datetime.datetime.fromtimestamp(event.at).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
+    when = datetime.datetime.fromtimestamp(event.at).isoformat(" ", timespec="milliseconds")
     words = []
     for name, value in msgspec.to_builtins(event).items():
         if name not in NOT_SHOWN:

@@ -7,6 +7,7 @@ import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from everstep.errors import ConfigError
 
@@ -22,6 +23,12 @@ class Section:
     page: str
     title: str
     lines: tuple[str, ...]
+
+
+class _Heading(NamedTuple):
+    line: int
+    level: int
+    title: str
 
 
 def contents() -> str:
@@ -43,7 +50,7 @@ def look_up(topic: str, width: int) -> str:
     file, _, anchor = topic.partition("#")
     name = "-".join(_words(Path(file).name.removesuffix(".md")))
     if name in pages and not anchor:
-        return _laid_out(next(_sections(name, pages[name])), width)
+        return _render(next(_sections(name, pages[name])), width)
     searched = {name: pages[name]} if name in pages else pages
     found = [
         section
@@ -55,7 +62,9 @@ def look_up(topic: str, width: int) -> str:
         nearest = difflib.get_close_matches(name, pages, n=1)
         guess = f"; did you mean `everstep help {nearest[0]}`?" if nearest else "."
         raise ConfigError(f"the manual has no topic {topic!r}{guess} `everstep help` lists them")
-    return "\n\n".join(f"From `everstep help {it.page}`:\n\n{_laid_out(it, width)}" for it in found)
+    return "\n\n".join(
+        f"From `everstep help {section.page}`:\n\n{_render(section, width)}" for section in found
+    )
 
 
 def _pages() -> dict[str, Path]:
@@ -72,13 +81,15 @@ def _pages() -> dict[str, Path]:
 def _sections(page: str, path: Path) -> Iterator[Section]:
     """Yield the whole page first, and then its sections and their subsections."""
     lines = path.read_text(encoding="utf-8").splitlines()
-    headings: list[tuple[int, int, str]] = []
+    headings: list[_Heading] = []
     for number, (line, is_code) in enumerate(_with_code_flags(lines)):
-        if not is_code and (heading := HEADING.fullmatch(line)):
-            headings.append((number, len(heading[1]), heading[2]))
-    for start, level, title in headings:
-        ends = (number for number, other, _ in headings if number > start and other <= level)
-        yield Section(page, title, tuple(lines[start : next(ends, len(lines))]))
+        if not is_code and (match := HEADING.fullmatch(line)):
+            hashes, title = match.groups()
+            headings.append(_Heading(number, level=len(hashes), title=title))
+    for index, heading in enumerate(headings):
+        ends = (later.line for later in headings[index + 1 :] if later.level <= heading.level)
+        end = next(ends, len(lines))
+        yield Section(page, heading.title, tuple(lines[heading.line : end]))
 
 
 def _with_code_flags(lines: list[str]) -> Iterator[tuple[str, bool]]:
@@ -99,11 +110,14 @@ def _is_about(section: Section, topic: str) -> bool:
 
     So `port` finds `Ports`.
     """
-    wanted, title = _words(topic), _words(section.title)
-    return bool(wanted) and all(any(word.startswith(it) for word in title) for it in wanted)
+    prefixes = _words(topic)
+    if not prefixes:
+        return False
+    title_words = _words(section.title)
+    return all(any(word.startswith(prefix) for word in title_words) for prefix in prefixes)
 
 
-def _laid_out(section: Section, width: int) -> str:
+def _render(section: Section, width: int) -> str:
     lines = [line for line in section.lines if not line.startswith("<!--")]
     shown: list[str] = []
     for is_table, run in itertools.groupby(_with_code_flags(lines), key=_is_row):
@@ -117,18 +131,23 @@ def _is_row(marked: tuple[str, bool]) -> bool:
     return line.startswith("|") and not is_code
 
 
+def _cells(row: str) -> list[str]:
+    # The slice drops what lies outside the outer bars.
+    return [cell.strip() for cell in CELL_BORDER.split(row)[1:-1]]
+
+
 def _as_list(table: list[str], width: int) -> Iterator[str]:
     """Lay a table out as a list with one cell per line, since its rows would not fit a terminal."""
-    # A table's second line holds only dashes. The slice drops what lies outside the outer bars.
-    head, _, *rows = ([cell.strip() for cell in CELL_BORDER.split(row)[1:-1]] for row in table)
+    head, _dashes, *rows = map(_cells, table)
     for row in rows:
         filled = [(column, cell) for column, cell in zip(head, row, strict=False) if cell]
         for index, (column, cell) in enumerate(filled):
-            text = f"{column}: {cell}" if column and index else cell
+            is_first = index == 0
+            text = f"{column}: {cell}" if column and not is_first else cell
             yield textwrap.fill(
                 text.replace("\\|", "|"),
                 width,
-                initial_indent="    " if index else "- ",
+                initial_indent="- " if is_first else "    ",
                 subsequent_indent="      ",
                 break_long_words=False,
                 break_on_hyphens=False,

@@ -39,19 +39,19 @@ def guard(list_fds: Callable[[], Iterable[int]]) -> Callable[[], None]:
     key = object()
     _guards[key] = list_fds
 
-    def lift() -> None:
+    def unguard() -> None:
         _guards.pop(key, None)
 
-    return lift
+    return unguard
 
 
 def _replace_in_child() -> None:
-    named: set[int] = set()
+    guarded_fds: set[int] = set()
     for list_fds in tuple(_guards.values()):
         # An exception in one `list_fds` must not leave the other owners' sockets open.
         with contextlib.suppress(Exception):
-            named.update(list_fds())
-    for fd in named | _sharing_a_socket_with(named):
+            guarded_fds.update(list_fds())
+    for fd in guarded_fds | _sharing_a_socket_with(guarded_fds):
         if fd not in _devnull_fds:
             with contextlib.suppress(OSError):
                 os.dup2(_devnull_fds[0], fd, inheritable=False)
@@ -63,11 +63,11 @@ def _sharing_a_socket_with(fds: set[int]) -> set[int]:
     if not inodes:
         return set()
     try:
-        every = [int(name) for name in os.listdir("/proc/self/fd")]
+        open_fds = [int(name) for name in os.listdir("/proc/self/fd")]
     except OSError:
         # There is no /proc, or no descriptor is left to list it with.
         return set()
-    return {fd for fd in every if _socket_inode(fd) in inodes}
+    return {fd for fd in open_fds if _socket_inode(fd) in inodes}
 
 
 def _socket_inode(fd: int) -> int | None:

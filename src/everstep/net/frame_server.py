@@ -76,7 +76,7 @@ class FrameServer(Generic[_MessageT]):
         self._decoder = decoder
         self._frame_bytes_max = frame_bytes_max
         self._buffered_bytes_max = buffered_bytes_max
-        self._received_bytes = 0
+        self._incomplete_bytes = 0
         self._is_stopped = False
         # The lock guards the connections' queues, and keeps a socket open while it is written to.
         # It is never held while the handler runs.
@@ -93,8 +93,8 @@ class FrameServer(Generic[_MessageT]):
     def poll(self, timeout_s: float | None) -> None:
         """Wait up to `timeout_s` for something to do, and do it. None means no limit."""
         # Wake up in time for the gate's next deadline, such as the timeout of a handshake.
-        gate_s = self._gate.next_s() if self._gate is not None else None
-        limits = [limit for limit in (timeout_s, gate_s) if limit is not None]
+        gate_timeout_s = self._gate.next_s() if self._gate is not None else None
+        limits = [limit for limit in (timeout_s, gate_timeout_s) if limit is not None]
         for key, events in self._selector.select(min(limits, default=None)):
             if key.data is _STOP:
                 self._is_stopped = True
@@ -144,14 +144,15 @@ class FrameServer(Generic[_MessageT]):
             self.connections.remove(connection)
             self._selector.unregister(connection.sock)
             connection.sock.close()
-        self._received_bytes -= len(connection.received)
+        self._incomplete_bytes -= len(connection.received)
         self._handler.on_disconnect(connection)
 
     def fds(self) -> list[int]:
         """List all sockets for fork_guard.py, without taking a lock."""
         gate = self._gate
-        of_peers = [each.sock.fileno() for each in tuple(self.connections)]
-        return (gate.fds() if gate is not None else []) + [fd for fd in of_peers if fd >= 0]
+        peer_fds = [each.sock.fileno() for each in tuple(self.connections)]
+        gate_fds = gate.fds() if gate is not None else []
+        return gate_fds + [fd for fd in peer_fds if fd >= 0]
 
     def close_gate(self) -> None:
         """Stop listening. Existing connections stay open."""
@@ -185,16 +186,16 @@ class FrameServer(Generic[_MessageT]):
         data = connection.sock.recv(_READ_BYTES)
         if not data:
             raise ConnectionResetError("its connection closed")
-        if self._received_bytes + len(data) > self._buffered_bytes_max:
+        if self._incomplete_bytes + len(data) > self._buffered_bytes_max:
             raise IllegalFrame("too many frames are incomplete")
         connection.received += data
-        self._received_bytes += len(data)
+        self._incomplete_bytes += len(data)
         while connection in self.connections:
             length_before = len(connection.received)
             message = take_message(connection.received, self._decoder, self._frame_bytes_max)
             if message is None:
                 return
-            self._received_bytes -= length_before - len(connection.received)
+            self._incomplete_bytes -= length_before - len(connection.received)
             self._handler.on_message(connection, message)
 
     def _flush(self, connection: Connection) -> None:
@@ -205,9 +206,9 @@ class FrameServer(Generic[_MessageT]):
                 rest = connection.unsent.popleft()[sent:]
                 if rest:
                     connection.unsent.appendleft(rest)
-        wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if connection.unsent else 0)
-        if self._selector.get_key(connection.sock).events != wanted:
-            self._selector.modify(connection.sock, wanted, connection)
+        wanted_events = selectors.EVENT_READ | (selectors.EVENT_WRITE if connection.unsent else 0)
+        if self._selector.get_key(connection.sock).events != wanted_events:
+            self._selector.modify(connection.sock, wanted_events, connection)
 
 
 def _shut_down(connection: Connection) -> None:

@@ -17,7 +17,7 @@ settings/config.py allows for loopback only.
 The listener never blocks on an unauthenticated caller, and keeps at most 4 kB of what that caller
 sends. After the handshake the traffic is plain TCP. docs/lighthouse.md explains the consequences.
 
-This file also has `seal` and `unseal`, which sign single values, and `tune` for socket options.
+This file also has `seal` and `unseal`, which sign single values, and `set_tcp_options`.
 """
 
 import contextlib
@@ -38,23 +38,23 @@ MAC_BYTES = 32
 HELLO_BYTES_MAX = 4096
 # The timeout of the whole handshake, counted from when the connection is accepted.
 HANDSHAKE_S = 5.0
-# The maximum number of pending connections, whose callers are not authenticated yet.
-UNPROVEN_MAX = 64
-# When UNPROVEN_MAX connections are pending, a new one replaces the oldest, provided that the oldest
-# has had a grace period of YIELD_S. Each replacement halves the grace period, down to YIELD_S_MIN,
+# A connection is pending until its caller is authenticated.
+PENDING_MAX = 64
+# When PENDING_MAX connections are pending, a new one replaces the oldest, provided that the oldest
+# has had a grace period of GRACE_S. Each replacement halves the grace period, down to GRACE_S_MIN,
 # and a successful handshake resets it. So a flood of silent connections is cleared quickly. A real
 # caller that was dropped connects again.
-YIELD_S = 0.1
-YIELD_S_MIN = 0.005
+GRACE_S = 0.1
+GRACE_S_MIN = 0.005
 # The listener's pause when the process has no descriptors left.
-RETRY_S = 0.1
+ACCEPT_PAUSE_S = 0.1
 
-# A caller connects up to CALLS_MAX times if the listener closes the connection without an answer.
-# Each pause between two tries is longer than the last by CALL_AGAIN_S.
-CALLS_MAX = 16
-CALL_AGAIN_S = 0.02
+# A caller connects up to TRIES_MAX times if the listener closes the connection without an answer.
+# Each pause between two tries is longer than the last by BACKOFF_STEP_S.
+TRIES_MAX = 16
+BACKOFF_STEP_S = 0.02
 # The interval at which `complete` calls its `check`.
-LOOK_S = 0.005
+CHECK_INTERVAL_S = 0.005
 
 KEEPALIVE_IDLE_S = 5
 KEEPALIVE_INTERVAL_S = 2
@@ -118,11 +118,11 @@ def unseal(secret: bytes, name: str, sealed: bytes) -> bytes:
 
 
 @dataclass(eq=False)
-class _Visitor:
-    """A pending connection, whose caller is not authenticated yet."""
+class _PendingConnection:
+    """A connection whose caller is not authenticated yet."""
 
     sock: socket.socket
-    since: float
+    accepted_at: float
     nonce: bytes
     received: bytes = b""
 
@@ -130,7 +130,7 @@ class _Visitor:
 class Gate:
     """A listener that lets only authenticated callers in. One thread uses it, and nothing blocks.
 
-    Call `admit` when `fileno()` is readable, or after `next_s()` seconds. `welcomes` is called with
+    Call `admit` when `fileno()` is readable, or after `next_s()` seconds. `accepts` is called with
     each authenticated caller's `about`, and returns False to refuse it. The gate owns `listener`.
     """
 
@@ -138,15 +138,15 @@ class Gate:
         self,
         listener: socket.socket,
         badge: Badge,
-        welcomes: Callable[[bytes], bool] = lambda _: True,
+        accepts: Callable[[bytes], bool] = lambda _: True,
     ):
         self._listener = listener
         self._badge = badge
-        self._welcomes = welcomes
-        # The pending connections (*visitors*) by descriptor, the oldest first.
-        self._visitors: dict[int, _Visitor] = {}
-        self._yield_s = YIELD_S
-        # While there is no room for another visitor, nobody is accepted until this time.
+        self._accepts = accepts
+        # The keys are descriptors, and the oldest connection comes first.
+        self._pending: dict[int, _PendingConnection] = {}
+        self._grace_s = GRACE_S
+        # While there is no room for another connection, nobody is accepted until this time.
         self._paused_until: float | None = None
         self._epoll = select.epoll()
         listener.setblocking(False)
@@ -157,51 +157,51 @@ class Gate:
 
     def fds(self) -> list[int]:
         """List the gate's open sockets. fork_guard.py makes a forked child release them."""
-        return [fd for fd in (self._listener.fileno(), *self._visitors) if fd >= 0]
+        return [fd for fd in (self._listener.fileno(), *self._pending) if fd >= 0]
 
     def next_s(self) -> float | None:
         """Return the seconds until `admit` is due even without input, or None for no deadline."""
-        due = []
+        deadlines = []
         if self._paused_until is not None:
-            due.append(self._paused_until)
-        if (oldest := self._oldest_visitor()) is not None:
-            due.append(oldest.since + HANDSHAKE_S)
-        return max(0.0, min(due) - time.monotonic()) if due else None
+            deadlines.append(self._paused_until)
+        if (oldest := self._oldest_pending()) is not None:
+            deadlines.append(oldest.accepted_at + HANDSHAKE_S)
+        return max(0.0, min(deadlines) - time.monotonic()) if deadlines else None
 
     def admit(self) -> Iterator[tuple[socket.socket, bytes]]:
         """Yield each newly authenticated connection with its caller's `about`.
 
-        The sockets do not block. Iterate to the end, so that every visitor is served.
+        The sockets do not block. Iterate to the end, so that every pending one is served.
         """
         now = time.monotonic()
-        for visitor in tuple(self._visitors.values()):
-            if now < visitor.since + HANDSHAKE_S:
+        for connection in tuple(self._pending.values()):
+            if now < connection.accepted_at + HANDSHAKE_S:
                 break
-            self._dismiss(visitor)
+            self._drop(connection)
         self._accept(now)
         for fd, _ in self._epoll.poll(0):
-            heard = self._visitors.get(fd)
-            if heard is not None and (about := self._hear(heard)) is not None:
-                self._yield_s = YIELD_S
-                yield heard.sock, about
+            readable = self._pending.get(fd)
+            if readable is not None and (about := self._read_hello(readable)) is not None:
+                self._grace_s = GRACE_S
+                yield readable.sock, about
 
     def close(self) -> None:
-        for visitor in tuple(self._visitors.values()):
-            self._dismiss(visitor)
+        for connection in tuple(self._pending.values()):
+            self._drop(connection)
         self._listener.close()
         self._epoll.close()
 
-    def _oldest_visitor(self) -> _Visitor | None:
-        return next(iter(self._visitors.values()), None)
+    def _oldest_pending(self) -> _PendingConnection | None:
+        return next(iter(self._pending.values()), None)
 
     def _accept(self, now: float) -> None:
         """Accept the connections that wait, as far as there is room for them."""
         pause_until = None
-        for _ in range(UNPROVEN_MAX):
-            # If UNPROVEN_MAX connections are pending, the new one replaces the oldest.
-            oldest = self._oldest_visitor() if len(self._visitors) >= UNPROVEN_MAX else None
-            if oldest is not None and now < oldest.since + self._yield_s:
-                pause_until = oldest.since + self._yield_s
+        for _ in range(PENDING_MAX):
+            # If PENDING_MAX connections are pending, the new one replaces the oldest.
+            oldest = self._oldest_pending() if len(self._pending) >= PENDING_MAX else None
+            if oldest is not None and now < oldest.accepted_at + self._grace_s:
+                pause_until = oldest.accepted_at + self._grace_s
                 break
             try:
                 sock, _ = self._listener.accept()
@@ -209,38 +209,40 @@ class Gate:
                 # No connection is waiting, or its caller has already disconnected.
                 break
             except OSError:  # no descriptors left
-                pause_until = now + RETRY_S
+                pause_until = now + ACCEPT_PAUSE_S
                 break
             if oldest is not None:
-                self._dismiss(oldest)
-                self._yield_s = max(YIELD_S_MIN, self._yield_s / 2)
-            self._greet(sock, now)
+                self._drop(oldest)
+                self._grace_s = max(GRACE_S_MIN, self._grace_s / 2)
+            self._send_nonce(sock, now)
         # During a pause, waiting connections must not make `fileno()` readable.
-        if (pause_until is None) != (self._paused_until is None):
-            self._epoll.modify(self._listener, select.EPOLLIN if pause_until is None else 0)
+        was_paused = self._paused_until is not None
+        is_paused = pause_until is not None
+        if is_paused != was_paused:
+            self._epoll.modify(self._listener, 0 if is_paused else select.EPOLLIN)
         self._paused_until = pause_until
 
-    def _greet(self, sock: socket.socket, now: float) -> None:
+    def _send_nonce(self, sock: socket.socket, now: float) -> None:
         sock.setblocking(False)
-        visitor = _Visitor(sock, now, secrets.token_bytes(NONCE_BYTES))
+        connection = _PendingConnection(sock, now, secrets.token_bytes(NONCE_BYTES))
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.send(visitor.nonce)
+            sock.send(connection.nonce)
         except OSError:
             sock.close()
             return
-        self._visitors[sock.fileno()] = visitor
+        self._pending[sock.fileno()] = connection
         self._epoll.register(sock, select.EPOLLIN)
 
-    def _hear(self, visitor: _Visitor) -> bytes | None:
-        """Read from a visitor, and return its `about` once it is authenticated.
+    def _read_hello(self, connection: _PendingConnection) -> bytes | None:
+        """Read from a pending connection, and return its `about` once it is authenticated.
 
-        A visitor that fails is disconnected.
+        A caller that fails is disconnected.
         """
         try:
-            data = visitor.sock.recv(_LENGTH.size + HELLO_BYTES_MAX - len(visitor.received))
-            visitor.received += data
-            about = self._judge(visitor)
+            data = connection.sock.recv(_LENGTH.size + HELLO_BYTES_MAX - len(connection.received))
+            connection.received += data
+            about = self._answer_hello(connection)
             if data and about is None:
                 # The hello is incomplete. Empty `data` is the end of the stream, handled below.
                 return None
@@ -249,39 +251,40 @@ class Gate:
         except OSError:
             about = None
         if about is None:
-            self._dismiss(visitor)
+            self._drop(connection)
             return None
-        del self._visitors[visitor.sock.fileno()]
-        self._epoll.unregister(visitor.sock)
+        del self._pending[connection.sock.fileno()]
+        self._epoll.unregister(connection.sock)
         return about
 
-    def _judge(self, visitor: _Visitor) -> bytes | None:
+    def _answer_hello(self, connection: _PendingConnection) -> bytes | None:
         """Answer a complete hello and return its `about`, or None if more bytes must come.
 
-        Raise NotProven if the visitor is refused.
+        Raise NotProven if the caller is refused.
         """
-        hello = visitor.received[_LENGTH.size :]
-        if len(visitor.received) < _LENGTH.size:
+        hello = connection.received[_LENGTH.size :]
+        if len(connection.received) < _LENGTH.size:
             return None
-        (length,) = _LENGTH.unpack_from(visitor.received)
-        if not NONCE_BYTES + MAC_BYTES <= length <= HELLO_BYTES_MAX or len(hello) > length:
+        (length,) = _LENGTH.unpack_from(connection.received)
+        is_length_legal = NONCE_BYTES + MAC_BYTES <= length <= HELLO_BYTES_MAX
+        if not is_length_legal or len(hello) > length:
             raise NotProven("it does not speak this protocol")
         if len(hello) < length:
             return None
         nonce = hello[:NONCE_BYTES]
         mac = hello[NONCE_BYTES : NONCE_BYTES + MAC_BYTES]
         about = hello[NONCE_BYTES + MAC_BYTES :]
-        expected = self._badge.prove(_CALLER, about, visitor.nonce, nonce)
-        if not hmac.compare_digest(mac, expected) or not self._welcomes(about):
-            visitor.sock.send(_REFUSED)
+        expected = self._badge.prove(_CALLER, about, connection.nonce, nonce)
+        if not hmac.compare_digest(mac, expected) or not self._accepts(about):
+            connection.sock.send(_REFUSED)
             raise NotProven("refused")
-        visitor.sock.send(self._badge.prove(_LISTENER, about, visitor.nonce, nonce))
+        connection.sock.send(self._badge.prove(_LISTENER, about, connection.nonce, nonce))
         return about
 
-    def _dismiss(self, visitor: _Visitor) -> None:
-        del self._visitors[visitor.sock.fileno()]
+    def _drop(self, connection: _PendingConnection) -> None:
+        del self._pending[connection.sock.fileno()]
         # Closing the socket also takes it out of the epoll.
-        visitor.sock.close()
+        connection.sock.close()
 
 
 # ---- the caller's side
@@ -305,8 +308,8 @@ class Call:
         self._target = target
         self._badge = badge
         self._tries = 0
-        # `time.monotonic()` at which to reconnect after the gate has closed the connection, or 0.
-        self._again_at = 0.0
+        # This is on the monotonic clock, and is 0 unless the gate has closed the connection.
+        self._reconnect_at = 0.0
         self._connect()
 
     @property
@@ -324,43 +327,43 @@ class Call:
 
         Raise OSError if the connection fails, and NotProven if one end has the wrong secret.
         """
-        if self._again_at:
-            if time.monotonic() < self._again_at:
+        if self._reconnect_at:
+            if time.monotonic() < self._reconnect_at:
                 return False
             self._connect()
         try:
-            return self._go_on()
+            return self._continue_handshake()
         except BlockingIOError:
             return False
         except (ConnectionResetError, BrokenPipeError):
-            if self._tries >= CALLS_MAX:
+            if self._tries >= TRIES_MAX:
                 raise
         self.sock.close()
-        self._again_at = time.monotonic() + CALL_AGAIN_S * (self._tries - 1)
+        self._reconnect_at = time.monotonic() + BACKOFF_STEP_S * (self._tries - 1)
         return False
 
     def _connect(self) -> None:
         self._tries += 1
-        self._again_at = 0.0
+        self._reconnect_at = 0.0
         self._received = b""
-        # This is the proof that the listener must send. It is empty until our hello is sent.
-        self._expected = b""
+        # This is empty until our hello is sent.
+        self._expected_proof = b""
         self._is_connecting = True
         self.sock = socket.socket(self._family, socket.SOCK_STREAM)
         self.sock.setblocking(False)
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._error = self.sock.connect_ex(self._target)
+        self._connect_errno = self.sock.connect_ex(self._target)
 
-    def _go_on(self) -> bool:
+    def _continue_handshake(self) -> bool:
         if self._is_connecting:
-            if self._error == errno.EINPROGRESS:
+            if self._connect_errno == errno.EINPROGRESS:
                 if not wait_for([self], 0.0):
                     return False
-                self._error = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if self._error:
-                raise OSError(self._error, os.strerror(self._error))
+                self._connect_errno = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            if self._connect_errno:
+                raise OSError(self._connect_errno, os.strerror(self._connect_errno))
             self._is_connecting = False
-        if not self._expected:
+        if not self._expected_proof:
             self._read(NONCE_BYTES)
             self._send_hello(listeners_nonce=self._received)
             self._received = b""
@@ -369,7 +372,7 @@ class Call:
             raise NotProven(
                 "the other end refuses: it has another job token, or expects somebody else"
             )
-        if not hmac.compare_digest(self._received, self._expected):
+        if not hmac.compare_digest(self._received, self._expected_proof):
             raise NotProven("the other end did not prove that it knows the job token")
         return True
 
@@ -380,7 +383,7 @@ class Call:
         hello = own_nonce + proof + badge.about
         # The socket takes all of it at once, since nothing was sent before.
         self.sock.send(_LENGTH.pack(len(hello)) + hello)
-        self._expected = badge.prove(_LISTENER, badge.about, listeners_nonce, own_nonce)
+        self._expected_proof = badge.prove(_LISTENER, badge.about, listeners_nonce, own_nonce)
 
     def _read(self, count: int) -> None:
         """Fill `_received` up to `count` bytes. Raise BlockingIOError if more must still arrive."""
@@ -406,25 +409,27 @@ def complete(
             check()
             if time.monotonic() >= deadline:
                 raise TimeoutError("no answer in time")
-            wait_for([call], LOOK_S)
+            wait_for([call], CHECK_INTERVAL_S)
     except BaseException:
         call.close()
         raise
     return call.sock
 
 
-def wait_for(these: Sequence[Call | Gate], timeout_s: float) -> bool:
+def wait_for(endpoints: Sequence[Call | Gate], timeout_s: float) -> bool:
     """Wait until one of these has something to do. Return False after the timeout."""
     # select() would fail for descriptors above 1023.
     poll = select.poll()
-    for one in these:
+    for endpoint in endpoints:
         # A Call's socket is closed, with descriptor -1, during the pause before it reconnects.
-        if one.fileno() >= 0:
-            poll.register(one, one.events if isinstance(one, Call) else select.POLLIN)
+        if endpoint.fileno() >= 0:
+            poll.register(
+                endpoint, endpoint.events if isinstance(endpoint, Call) else select.POLLIN
+            )
     return bool(poll.poll(timeout_s * 1e3))
 
 
-def tune(sock: socket.socket | None) -> int:
+def set_tcp_options(sock: socket.socket | None) -> int:
     """Set TCP_NODELAY, and the keepalive and timeout options that detect a dead connection.
 
     Return the socket's descriptor, or -1 if `sock` is None, closed or not an IP socket. `sock` may

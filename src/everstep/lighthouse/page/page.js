@@ -3,11 +3,14 @@
 
 // A page of `everstep report` has all that it shows in it, and asks nobody.
 const report = JSON.parse(document.getElementById("report")?.textContent ?? "null");
-const job = report ? report.summary.job : location.pathname.startsWith("/jobs/") ? decodeURIComponent(location.pathname.slice(6)) : "";
+const JOB_PATH = "/jobs/";
+const jobInPath = () =>
+  location.pathname.startsWith(JOB_PATH) ? decodeURIComponent(location.pathname.slice(JOB_PATH.length)) : "";
+const job = report ? report.summary.job : jobInPath();
 const main = document.getElementById("main");
 const dialog = document.getElementById("dialog");
 let mayOperate = false;
-let newsAt = 0;
+let lastMessageAt = 0;
 // Under failover, these addresses lead to the job's lighthouse too.
 let doors = [];
 
@@ -26,7 +29,7 @@ function h(tag, attributes, ...children) {
 }
 
 // Make `old` like `fresh`, changing only what differs: focus, selection and scrolling stay as they are.
-function become(old, fresh) {
+function patch(old, fresh) {
   if (old.nodeType !== fresh.nodeType || old.nodeName !== fresh.nodeName) return old.replaceWith(fresh);
   if (old.nodeType === Node.TEXT_NODE) {
     if (old.data !== fresh.data) old.data = fresh.data;
@@ -36,19 +39,20 @@ function become(old, fresh) {
   for (const { name, value } of fresh.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   old.onclick = fresh.onclick;
   const [before, after] = [[...old.childNodes], [...fresh.childNodes]];
-  after.forEach((child, i) => (i < before.length ? become(before[i], child) : old.append(child)));
+  after.forEach((child, i) => (i < before.length ? patch(before[i], child) : old.append(child)));
   before.slice(after.length).forEach((child) => child.remove());
 }
 
 function show(...children) {
-  become(main, h("main", { id: "main" }, ...children));
+  patch(main, h("main", { id: "main" }, ...children));
 }
 
 // ---- words
 
 const UNITS = [[86400, "d"], [3600, "h"], [60, "min"], [1, "s"]];
+const HALF_A_DAY_S = 43200;
 
-function span(seconds) {
+function duration(seconds) {
   const [size, unit] = UNITS.find(([size]) => seconds >= size) ?? [1, "s"];
   return `${Math.max(0, Math.floor(seconds / size))} ${unit}`;
 }
@@ -56,24 +60,25 @@ function span(seconds) {
 function clock(at, now) {
   const date = new Date(at * 1000);
   const time = date.toLocaleTimeString([], { hour12: false });
-  return now - at > 43200 ? `${date.toLocaleDateString()} ${time}` : time;
+  return now - at > HALF_A_DAY_S ? `${date.toLocaleDateString()} ${time}` : time;
 }
 
 // In two units, such as "2 h 10 min".
-function exactSpan(seconds) {
-  const place = UNITS.findIndex(([size]) => seconds >= size);
-  const [rest, smaller] = place < 0 ? [] : [seconds % UNITS[place][0], UNITS[place + 1]?.[0]];
+function exactDuration(seconds) {
   if (seconds < 10) return `${Math.max(0, Number(seconds.toFixed(1)))} s`;
-  return rest >= smaller ? `${span(seconds)} ${span(rest)}` : span(seconds);
+  const [unitSize, smallerUnitSize] = UNITS.map(([size]) => size).filter((size) => seconds >= size);
+  const rest = seconds % unitSize;
+  return rest >= smallerUnitSize ? `${duration(seconds)} ${duration(rest)}` : duration(seconds);
 }
 
 const dayAndTime = (at) =>
   new Date(at * 1000).toLocaleString([], { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", hour12: false });
-const count = (number) => (number ?? 0).toLocaleString("en");
+const formatCount = (number) => (number ?? 0).toLocaleString("en");
 const speed = (rate) => (rate >= 1 || rate === 0 ? rate.toFixed(1) + " steps/s" : `${(1 / rate).toFixed(1)} s/step`);
 const percent = (part) => `${(part * 100).toFixed(1)}%`;
 const short = (number) => (typeof number === "string" ? number : String(Number(number.toPrecision(4))));
-const marked = (text) => text.split("`").map((part, i) => (i % 2 ? h("code", { title: "a click selects it" }, part) : part));
+const withCodeSpans = (text) =>
+  text.split("`").map((part, i) => (i % 2 ? h("code", { title: "a click selects it" }, part) : part));
 const groupName = (name) => (name === "" ? "all workers" : name);
 const titleOf = (name) => (name === "" ? "The workers" : `Group ${name}`);
 
@@ -85,91 +90,104 @@ const laneOf = (state) => LANE[state] ?? "absent";
 const TONE = { training: "good", running: "good", finished: "good", left: "dim", failed: "bad",
   stalled: "bad", "not training": "bad" };
 const toneOf = (state) => TONE[state] ?? "busy";
-const toneOfJob = (now) => (now.ending ? TONE[now.ending.outcome] ?? "dim" : now.is_degraded ? "busy" : toneOf(now.state));
-const isStepping = (now) => ["training", "running"].includes(now.state);
-const reasonOf = (now) => (now.ending ? now.ending.why : now.why);
+
+function toneOfJob(summary) {
+  if (summary.ending) return TONE[summary.ending.outcome] ?? "dim";
+  return summary.is_degraded ? "busy" : toneOf(summary.state);
+}
+
+const isStepping = (summary) => ["training", "running"].includes(summary.state);
+const reasonOf = (summary) => (summary.ending ? summary.ending.why : summary.why);
 
 // ---- a job
 
-function headline(now) {
-  const rate = now.steps_per_s;
-  const usual = now.usual_steps_per_s;
+function headline(summary) {
+  const rate = summary.steps_per_s;
+  const usual = summary.usual_steps_per_s;
   return h("div", { class: "headline" },
-    h("h1", { class: toneOfJob(now) }, now.headline),
-    now.wanted > 0 && !now.ending && !(now.is_degraded && now.training < now.wanted) &&
-      h("span", {}, h("b", {}, `${now.training} of ${now.wanted}`), " groups train"),
-    now.step_s_ago !== null && h("span", {}, "step ", h("b", {}, count(now.step)), now.last_step && ` of ${count(now.last_step)}`),
-    isStepping(now) && rate !== null &&
+    h("h1", { class: toneOfJob(summary) }, summary.headline),
+    summary.wanted > 0 && !summary.ending && !(summary.is_degraded && summary.training < summary.wanted) &&
+      h("span", {}, h("b", {}, `${summary.training} of ${summary.wanted}`), " groups train"),
+    summary.step_s_ago !== null &&
+      h("span", {}, "step ", h("b", {}, formatCount(summary.step)),
+        summary.last_step && ` of ${formatCount(summary.last_step)}`),
+    isStepping(summary) && rate !== null &&
       h("span", {}, h("b", {}, speed(rate)), usual ? h("span", { class: "dim" }, ` usually ${speed(usual)}`) : ""),
-    now.done_in_s !== null &&
-      h("span", {}, "done in ", h("b", {}, exactSpan(now.done_in_s)), h("span", { class: "dim" }, ` ${dayAndTime(now.at + now.done_in_s)}`)),
-    now.loss !== null && h("span", { class: typeof now.loss === "string" && "bad" }, "loss ", h("b", {}, short(now.loss))),
-    now.saved_s_ago !== null && now.state !== "finished" &&
-      h("span", {}, "checkpoint ", h("b", {}, span(now.saved_s_ago)), " ago"));
+    summary.done_in_s !== null &&
+      h("span", {}, "done in ", h("b", {}, exactDuration(summary.done_in_s)),
+        h("span", { class: "dim" }, ` ${dayAndTime(summary.at + summary.done_in_s)}`)),
+    summary.loss !== null &&
+      h("span", { class: typeof summary.loss === "string" && "bad" }, "loss ", h("b", {}, short(summary.loss))),
+    summary.saved_s_ago !== null && summary.state !== "finished" &&
+      h("span", {}, "checkpoint ", h("b", {}, duration(summary.saved_s_ago)), " ago"));
 }
 
 // Where the time since the job's first step went.
-function goodput(now) {
-  if (now.goodput === null) return null;
-  const lost = Object.entries(now.lost).filter(([, part]) => part >= 0.001).map(([why, part]) => `${why} ${percent(part)}`);
-  return h("p", { class: "dim" }, "goodput ", h("b", {}, percent(now.goodput)),
-    lost.length > 0 && `: ${exactSpan(now.lost_s)} of ${exactSpan(now.wall_s)} lost to ${lost.join(", ")}`);
+function goodput(summary) {
+  if (summary.goodput === null) return null;
+  const lost = Object.entries(summary.lost).filter(([, part]) => part >= 0.001).map(([why, part]) => `${why} ${percent(part)}`);
+  return h("p", { class: "dim" }, "goodput ", h("b", {}, percent(summary.goodput)),
+    lost.length > 0 && `: ${exactDuration(summary.lost_s)} of ${exactDuration(summary.wall_s)} lost to ${lost.join(", ")}`);
 }
 
-function details(group, now) {
-  const isKnown = group.log || group.has_last_words;
-  return isKnown && h("button", { onclick: () => showFailure(now.job, group) }, "details");
+function detailsButton(group, summary) {
+  const hasDetails = group.log || group.has_last_words;
+  return hasDetails && h("button", { onclick: () => showFailure(summary.job, group) }, "details");
 }
 
-function restartButton(group, now) {
-  const query = { job: now.job, group: group.name };
-  const question = group.name === "" ? "Restart all workers? They go on from the script's own checkpoint." : `Restart group ${group.name}?`;
+function restartButton(group, summary) {
+  const query = { job: summary.job, group: group.name };
+  const question = group.name === ""
+    ? "Restart all workers? They go on from the script's own checkpoint."
+    : `Restart group ${group.name}?`;
   return mayOperate && group.can_restart && h("button", { onclick: () => confirmThen(question, "restart", query) }, "restart");
 }
 
-function trouble(group, now) {
+function trouble(group, summary) {
   const why = group.why ? `: ${group.why}` : "";
   const next = (location.host && group.next_around_lighthouse?.join(`--lighthouse ${location.host}`)) || group.next;
+  const mayNeedRestart = ["failed", "stalled", "waiting", "restarting"].includes(group.state);
   return h("div", { class: `trouble ${toneOf(group.state)}` },
-    h("p", {}, h("b", {}, `${titleOf(group.name)}: ${group.state}`), marked(` for ${span(now.at - group.since)}${why}`)),
-    next && h("p", { class: "dim" }, "Next: ", marked(next)),
-    h("p", {}, details(group, now), " ", ["failed", "stalled", "waiting", "restarting"].includes(group.state) && restartButton(group, now)),
+    h("p", {}, h("b", {}, `${titleOf(group.name)}: ${group.state}`),
+      withCodeSpans(` for ${duration(summary.at - group.since)}${why}`)),
+    next && h("p", { class: "dim" }, "Next: ", withCodeSpans(next)),
+    h("p", {}, detailsButton(group, summary), " ", mayNeedRestart && restartButton(group, summary)),
     group.stacks && h("pre", { tabindex: 0 }, group.stacks));
 }
 
-function row(group, now) {
-  const isIn = ["training", "recovering"].includes(group.state);
+function row(group, summary) {
+  const isInQuorum = ["training", "recovering"].includes(group.state);
   return h("tr", {},
     h("td", { "data-name": "group" }, groupName(group.name)),
     h("td", { "data-name": "on" }, group.host),
     h("td", { class: toneOf(group.state) }, group.state),
-    h("td", { "data-name": "for" }, span(now.at - group.since)),
-    h("td", { "data-name": "step", class: "number" }, group.step === null ? "" : count(group.step)),
+    h("td", { "data-name": "for" }, duration(summary.at - group.since)),
+    h("td", { "data-name": "step", class: "number" }, group.step === null ? "" : formatCount(group.step)),
     h("td", { "data-name": "restarts", class: "number" },
       group.restarts_max ? `${group.restarts}/${group.restarts_max}` : String(group.restarts || "")),
-    h("td", { class: "failure" }, group.failure && `${clock(group.failed_at, now.at)} ${group.failure} `,
-      (group.is_well || now.state === "finished") && details(group, now)),
+    h("td", { class: "failure" }, group.failure && `${clock(group.failed_at, summary.at)} ${group.failure} `,
+      (group.is_well || summary.state === "finished") && detailsButton(group, summary)),
     h("td", { class: "actions" },
-      mayOperate && group.has_agent && h("button", { onclick: () => showLog(now.job, group) }, "log"),
-      mayOperate && isIn && " ",
-      mayOperate && isIn && h("button", {
+      mayOperate && group.has_agent && h("button", { onclick: () => showLog(summary.job, group) }, "log"),
+      mayOperate && isInQuorum && " ",
+      mayOperate && isInQuorum && h("button", {
         onclick: () => confirmThen(`Let group ${group.name} leave at the next step boundary?`, "drain",
-          { job: now.job, group: group.name }) }, "drain")));
+          { job: summary.job, group: group.name }) }, "drain")));
 }
 
-function table(now) {
+function table(summary) {
   const names = ["group", "host", "state", "for", "step", "restarts", "last failure", ""];
   const head = names.map((name) => h("th", { class: ["step", "restarts"].includes(name) && "number" }, name));
-  const hidden = now.known - now.groups.length;
+  const hidden = summary.known - summary.groups.length;
   return [
-    h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, now.groups.map((group) => row(group, now)))),
-    hidden > 0 && h("p", { class: "dim" }, `and ${count(hidden)} more, which are not in more trouble than these`)];
+    h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, summary.groups.map((group) => row(group, summary)))),
+    hidden > 0 && h("p", { class: "dim" }, `and ${formatCount(hidden)} more, which are not in more trouble than these`)];
 }
 
-function excluded(now) {
-  return Object.entries(now.excluded_nodes).map(([node, why]) => h("div", { class: "trouble bad" },
+function excluded(summary) {
+  return Object.entries(summary.excluded_nodes).map(([node, why]) => h("div", { class: "trouble bad" },
     h("p", {}, h("b", {}, `Node ${node}: excluded`), `: ${why} `, mayOperate && h("button", {
-      onclick: () => confirmThen(`Let node ${node} join again?`, "admit-node", { job: now.job, node }) }, "admit"))));
+      onclick: () => confirmThen(`Let node ${node} join again?`, "admit-node", { job: summary.job, node }) }, "admit"))));
 }
 
 function lane(group, from, now) {
@@ -185,72 +203,81 @@ function lane(group, from, now) {
       "aria-label": `group ${group.name} is ${group.state}` }, bars)];
 }
 
-function timeline(now) {
-  const groups = now.groups.filter((group) => group.turns.length);
+function timeline(summary) {
+  const groups = summary.groups.filter((group) => group.turns.length);
   if (!groups.length) return [];
   const from = Math.min(...groups.map((group) => group.turns[0][0]));
   const legend = [["training", "training"], ["recovering", "copies the state"], ["waiting", "starts or waits"],
     ["detecting", "silent"], ["absent", "absent"]];
   return [
-    h("h2", {}, `Timeline: ${span(now.at - from)}`),
-    h("div", { class: "lanes" }, groups.map((group) => lane(group, from, now.at))),
+    h("h2", {}, `Timeline: ${duration(summary.at - from)}`),
+    h("div", { class: "lanes" }, groups.map((group) => lane(group, from, summary.at))),
     h("p", { class: "legend" }, legend.map(([name, text]) =>
       h("span", {}, h("svg", { viewBox: "0 0 1 1" }, h("rect", { class: name, width: 1, height: 1 })), text)))];
 }
 
 // `points`: pairs of seconds ago and a number, oldest first. From `bottom`, or from the lowest.
 // `marks`: pairs of seconds ago and what happened then.
-function chart(title, points, told, bottom, marks = []) {
+function chart(title, points, format, bottom, marks = []) {
   if (points.length < 3) return [];
   const [oldest, numbers] = [points[0][0], points.map(([, number]) => number)];
   const [low, high] = [bottom ?? Math.min(...numbers), Math.max(...numbers)];
-  const path = points.map(([ago, number], i) =>
-    `${i ? "L" : "M"}${(1000 * (1 - ago / oldest)).toFixed(1)} ${(98 - 94 * ((number - low) / (high - low || 1))).toFixed(1)}`);
+  // The picture is 1000 wide and 100 high. The curve keeps a margin above and below.
+  const x = (ago) => (1000 * (1 - ago / oldest)).toFixed(1);
+  const y = (number) => (98 - 94 * ((number - low) / (high - low || 1))).toFixed(1);
+  const path = points.map(([ago, number], i) => `${i ? "L" : "M"}${x(ago)} ${y(number)}`);
   const shown = marks.filter(([ago]) => ago <= oldest);
   return h("div", { class: "chart" },
     h("h2", {}, title),
-    h("p", {}, h("span", {}, `${told(low)} to ${told(high)}`)),
+    h("p", {}, h("span", {}, `${format(low)} to ${format(high)}`)),
     h("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": `${title} over time` },
       h("path", { d: path.join("") }),
-      shown.map(([ago, text]) => h("path", { class: "mark", d: `M${(1000 * (1 - ago / oldest)).toFixed(1)} 0V100` }, h("title", {}, text)))),
-    h("p", {}, h("span", {}, `${span(oldest)} ago`), shown.length > 0 && h("span", { class: "bad" }, "┆ a failure"), h("span", {}, "now")));
+      shown.map(([ago, text]) => h("path", { class: "mark", d: `M${x(ago)} 0V100` }, h("title", {}, text)))),
+    h("p", {}, h("span", {}, `${duration(oldest)} ago`),
+      shown.length > 0 && h("span", { class: "bad" }, "┆ a failure"),
+      h("span", {}, "now")));
 }
 
-function charts(now) {
-  const losses = now.history.filter(([, , loss]) => typeof loss === "number").map(([ago, , loss]) => [ago, loss]);
-  const failures = now.incidents.map(({ at, text }) => [Math.max(0, now.at - at), text]);
-  return h("div", { class: "charts" }, chart("Speed", now.history, speed, 0, failures), chart("Loss", losses, short));
+function charts(summary) {
+  const losses = summary.history.filter(([, , loss]) => typeof loss === "number").map(([ago, , loss]) => [ago, loss]);
+  const failures = summary.incidents.map(({ at, text }) => [Math.max(0, summary.at - at), text]);
+  return h("div", { class: "charts" }, chart("Speed", summary.history, speed, 0, failures), chart("Loss", losses, short));
 }
 
-function incidents(now) {
-  if (!now.incidents.length) return h("p", { class: "dim" }, `No group has failed since ${clock(now.incidents_since, now.at)}.`);
-  return h("ol", { class: "incidents" }, now.incidents.map(({ at, text, log }) =>
-    h("li", {}, h("time", {}, clock(at, now.at)), h("span", {}, text, log && h("small", {}, ` Log: ${log}`)))));
+function incidents(summary) {
+  if (!summary.incidents.length) {
+    return h("p", { class: "dim" }, `No group has failed since ${clock(summary.incidents_since, summary.at)}.`);
+  }
+  return h("ol", { class: "incidents" }, summary.incidents.map(({ at, text, log }) =>
+    h("li", {}, h("time", {}, clock(at, summary.at)), h("span", {}, text, log && h("small", {}, ` Log: ${log}`)))));
 }
 
-function showJob(now) {
-  if (now === null) {
+function showJob(summary) {
+  if (summary === null) {
     document.title = `${job}: not here`;
     show(h("h1", {}, "No such job"), h("p", {}, `Nobody has connected for the job ${job} yet. This page waits for it.`));
     return;
   }
-  document.title = `${now.state === "training" ? `${now.training}/${now.wanted}` : now.state} · ${now.script.split(" ")[0] || now.job}`;
-  const inTrouble = now.groups.filter((group) => !group.is_well);
+  const progress = summary.state === "training" ? `${summary.training}/${summary.wanted}` : summary.state;
+  const [scriptName] = summary.script.split(" ");
+  document.title = `${progress} · ${scriptName || summary.job}`;
+  const inTrouble = summary.groups.filter((group) => !group.is_well);
   const stop = () => confirmThen("Let every group leave at the next step boundary? The job ends.", "stop", { job });
   show(
-    headline(now),
-    now.script && h("p", { class: "dim" }, h("code", {}, now.script), `, started ${dayAndTime(now.started_at)}`),
-    reasonOf(now) && h("p", { class: isStepping(now) ? "busy" : toneOfJob(now) }, marked(reasonOf(now))),
-    now.save_failure && now.state !== "finished" &&
-      h("p", { class: "bad" }, `The latest checkpoint was not written: ${now.save_failure}`),
-    goodput(now),
-    now.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow: ${how}`)),
-    now.state !== "finished" && inTrouble.slice(0, 5).map((group) => trouble(group, now)),
-    table(now),
-    excluded(now),
-    h("h2", {}, "What happened"), incidents(now),
-    timeline(now), charts(now),
-    mayOperate && (now.training > 0 || now.groups.some((group) => group.has_agent)) && h("p", {}, h("button", { onclick: stop }, "stop the job")));
+    headline(summary),
+    summary.script && h("p", { class: "dim" }, h("code", {}, summary.script), `, started ${dayAndTime(summary.started_at)}`),
+    reasonOf(summary) && h("p", { class: isStepping(summary) ? "busy" : toneOfJob(summary) }, withCodeSpans(reasonOf(summary))),
+    summary.save_failure && summary.state !== "finished" &&
+      h("p", { class: "bad" }, `The latest checkpoint was not written: ${summary.save_failure}`),
+    goodput(summary),
+    summary.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow: ${how}`)),
+    summary.state !== "finished" && inTrouble.slice(0, 5).map((group) => trouble(group, summary)),
+    table(summary),
+    excluded(summary),
+    h("h2", {}, "What happened"), incidents(summary),
+    timeline(summary), charts(summary),
+    mayOperate && (summary.training > 0 || summary.groups.some((group) => group.has_agent)) &&
+      h("p", {}, h("button", { onclick: stop }, "stop the job")));
 }
 
 function showJobs({ jobs, count: total }) {
@@ -261,53 +288,54 @@ function showJobs({ jobs, count: total }) {
     return;
   }
   const head = ["job", "started", "state", "groups", "step", "speed", "goodput", "lost", ""].map((name) => h("th", {}, name));
-  show(h("h1", {}, total === 1 ? "1 job" : `${count(total)} jobs`),
-    h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, jobs.map((now) => h("tr", {},
-      h("td", { class: "job" }, h("a", { href: `/jobs/${encodeURIComponent(now.job)}` }, now.job), now.script && h("div", { class: "dim" }, now.script)),
-      h("td", { "data-name": "started" }, now.started_at ? dayAndTime(now.started_at) : ""),
-      h("td", { class: toneOfJob(now) }, now.headline),
-      h("td", { "data-name": "groups" }, now.wanted && !now.ending ? `${now.training} of ${now.wanted}` : ""),
-      h("td", { "data-name": "step" }, count(now.step)),
-      h("td", {}, isStepping(now) && now.steps_per_s !== null ? speed(now.steps_per_s) : ""),
-      h("td", { "data-name": "goodput" }, now.goodput === null ? "" : percent(now.goodput)),
-      h("td", { "data-name": "lost" }, now.goodput === null ? "" : exactSpan(now.lost_s)),
-      h("td", { class: "job" }, reasonOf(now)))))));
+  show(h("h1", {}, total === 1 ? "1 job" : `${formatCount(total)} jobs`),
+    h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, jobs.map((summary) => h("tr", {},
+      h("td", { class: "job" }, h("a", { href: `/jobs/${encodeURIComponent(summary.job)}` }, summary.job),
+        summary.script && h("div", { class: "dim" }, summary.script)),
+      h("td", { "data-name": "started" }, summary.started_at ? dayAndTime(summary.started_at) : ""),
+      h("td", { class: toneOfJob(summary) }, summary.headline),
+      h("td", { "data-name": "groups" }, summary.wanted && !summary.ending ? `${summary.training} of ${summary.wanted}` : ""),
+      h("td", { "data-name": "step" }, formatCount(summary.step)),
+      h("td", {}, isStepping(summary) && summary.steps_per_s !== null ? speed(summary.steps_per_s) : ""),
+      h("td", { "data-name": "goodput" }, summary.goodput === null ? "" : percent(summary.goodput)),
+      h("td", { "data-name": "lost" }, summary.goodput === null ? "" : exactDuration(summary.lost_s)),
+      h("td", { class: "job" }, reasonOf(summary)))))));
 }
 
 // ---- dialogs
 
-function open(...children) {
+function openDialog(...children) {
   dialog.replaceChildren(...children);
   if (!dialog.open) dialog.showModal();
 }
 
-const closing = (text = "close") => h("button", { onclick: () => dialog.close() }, text);
+const closeButton = (text = "close") => h("button", { onclick: () => dialog.close() }, text);
 
 async function readLog(query) {
-  return (await ask(`/api/v1/log?${new URLSearchParams(query)}`)).text();
+  return (await request(`/api/v1/log?${new URLSearchParams(query)}`)).text();
 }
 
 async function showLog(jobId, group) {
   const text = await readLog({ job: jobId, group: group.name, now: 1 });
-  open(h("b", {}, `${titleOf(group.name)} has written last`), h("pre", { tabindex: 0 }, text),
-    h("button", { onclick: () => showLog(jobId, group) }, "again"), " ", closing());
+  openDialog(h("b", {}, `${titleOf(group.name)} has written last`), h("pre", { tabindex: 0 }, text),
+    h("button", { onclick: () => showLog(jobId, group) }, "again"), " ", closeButton());
   const shown = dialog.querySelector("pre");
   shown.scrollTop = shown.scrollHeight;
 }
 
 async function showFailure(jobId, group) {
   const text = report ? report.words[group.name] : await readLog({ job: jobId, group: group.name });
-  open(h("b", {}, `Group ${group.name}: ${group.failure}`),
+  openDialog(h("b", {}, `Group ${group.name}: ${group.failure}`),
     h("pre", { tabindex: 0 }, text || "It left no last words here."),
-    group.log && h("p", {}, "All of it: ", h("code", {}, `${group.host}:${group.log}`)), closing());
+    group.log && h("p", {}, "All of it: ", h("code", {}, `${group.host}:${group.log}`)), closeButton());
 }
 
 function confirmThen(question, verb, query) {
   const go = async () => {
-    const answer = await ask(`/api/v1/${verb}?${new URLSearchParams(query)}`, { method: "POST" });
-    open(h("p", {}, await answer.text()), closing());
+    const answer = await request(`/api/v1/${verb}?${new URLSearchParams(query)}`, { method: "POST" });
+    openDialog(h("p", {}, await answer.text()), closeButton());
   };
-  open(h("p", {}, question), h("button", { onclick: go }, verb), " ", closing("cancel"));
+  openDialog(h("p", {}, question), h("button", { onclick: go }, verb), " ", closeButton("cancel"));
 }
 
 function askForKey() {
@@ -330,17 +358,17 @@ function askForKey() {
 
 // ---- the lighthouse. The key travels in a header, never by itself: other sites cannot use it.
 
-function ask(path, options = {}) {
+function request(path, options = {}) {
   const key = sessionStorage.getItem("key");
   return fetch(path, { ...options, headers: key ? { Authorization: `Bearer ${key}` } : {} });
 }
 
-function hear(message) {
+function onMessage(message) {
   const kind = /^event: (.*)$/m.exec(message)?.[1];
   const data = /^data: (.*)$/m.exec(message)?.[1];
   if (data === undefined) return;
   const value = JSON.parse(data);
-  newsAt = Date.now();
+  lastMessageAt = Date.now();
   doors = value?.doors ?? doors;
   if (kind === "access") mayOperate = value.may_operate;
   else if (job) showJob(value);
@@ -350,14 +378,14 @@ function hear(message) {
 async function watch() {
   for (;;) {
     try {
-      const answer = await ask(`/api/v1/watch?${new URLSearchParams(job ? { job } : {})}`);
+      const answer = await request(`/api/v1/watch?${new URLSearchParams(job ? { job } : {})}`);
       if (answer.status === 401) return askForKey();
       if (!answer.ok) throw new Error(await answer.text());
       const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
       for (let text = "", part = await reader.read(); !part.done; part = await reader.read()) {
         const messages = (text + part.value).split("\n\n");
         text = messages.pop();
-        messages.forEach(hear);
+        messages.forEach(onMessage);
       }
     } catch (error) {
       console.warn(error);
@@ -366,16 +394,16 @@ async function watch() {
   }
 }
 
-function sayHowFresh() {
-  const silence = (Date.now() - newsAt) / 1000;
-  const isAway = newsAt > 0 && silence > 5;
+function showStaleness() {
+  const silence = (Date.now() - lastMessageAt) / 1000;
+  const isStale = lastMessageAt > 0 && silence > 5;
   const link = document.getElementById("link");
-  link.className = isAway ? "bad" : "";
-  link.textContent = isAway ? `the lighthouse has not answered for ${span(silence)}; what you see is as old` : "";
+  link.className = isStale ? "bad" : "";
+  link.textContent = isStale ? `the lighthouse has not answered for ${duration(silence)}; what you see is as old` : "";
   // The key goes along only if the reader follows a link.
   const key = sessionStorage.getItem("key");
   const place = location.pathname + (key ? `#key=${encodeURIComponent(key)}` : "");
-  for (const door of isAway ? doors.filter((each) => each !== location.host) : [])
+  for (const door of isStale ? doors.filter((each) => each !== location.host) : [])
     link.append("; try ", h("a", { href: `//${door}${place}` }, door));
 }
 
@@ -389,6 +417,6 @@ if (report) {
   showJob(report.summary);
   document.getElementById("link").textContent = `as of ${new Date(report.summary.at * 1000).toLocaleString()}`;
 } else {
-  setInterval(sayHowFresh, 1000);
+  setInterval(showStaleness, 1000);
   watch();
 }
