@@ -50,7 +50,7 @@ class Advice:
         self._engine: Engine = weakref.proxy(engine)
         self._last_abort_reason = ""
         # The warning _GROUP_LOST_AFTER_COUNT is logged at most once.
-        self.speaks_of_counts = True
+        self.may_warn_of_counts = True
 
     def step_decided(self, decision: StepResult) -> None:
         """Log why a step did not commit. The same reason is not logged twice in a row."""
@@ -62,12 +62,9 @@ class Advice:
             # SKIPPED is remembered across commits, since a loop may skip a step in each iteration.
             self._last_abort_reason = ""
         has_lost_group = decision.first_reduction_groups > decision.participants > 0
-        if (
-            has_lost_group
-            and self._engine.step_so_far.has_script_reduction
-            and self.speaks_of_counts
-        ):
-            self.speaks_of_counts = False
+        has_script_reduction = self._engine.step_so_far.has_script_reduction
+        if has_lost_group and has_script_reduction and self.may_warn_of_counts:
+            self.may_warn_of_counts = False
             if self._engine.is_main():
                 counts = decision.participants, decision.first_reduction_groups
                 self._warn(_GROUP_LOST_AFTER_COUNT, decision.step, *counts)

@@ -152,12 +152,10 @@ class CatchUp:
 
         def choose(pieces: Pieces) -> Sequence[int]:
             all_chunks = range(pieces.chunk_count)
+            if takes_all:
+                return all_chunks
             # A *bulk* chunk holds only bytes of large tensors, and can be left to the sweeps.
-            return (
-                all_chunks
-                if takes_all
-                else [index for index in all_chunks if not pieces.is_bulk(index)]
-            )
+            return [index for index in all_chunks if not pieces.is_bulk(index)]
 
         roles = roles_of(self._comparison)
         pieces = Pieces(
@@ -212,10 +210,8 @@ class CatchUp:
             self._state.save(), roles_of(self._comparison), sweep.remaining_chunks, must_fit=False
         )
         key = loan_key(begun.quorum_id, begun.attempt_id, Moment.PASS)
-        self._background_fetch = (
-            pieces,
-            BackgroundFetch(self._read(donor_address, key, pieces)).start(),
-        )
+        fetch = BackgroundFetch(self._read(donor_address, key, pieces)).start()
+        self._background_fetch = pieces, fetch
 
     def stop_background_fetch(self) -> None:
         """Stop the background fetch, and record its chunks. It writes to no tensor after this."""
@@ -258,9 +254,8 @@ class CatchUp:
         pieces = Pieces(
             own_state, roles, _choose_unproven(run.proven), must_fit=False, tracks_changes=True
         )
-        fetch = self._read(
-            donor_address, loan_key(begun.quorum_id, begun.attempt_id, Moment.VOTE), pieces
-        )
+        key = loan_key(begun.quorum_id, begun.attempt_id, Moment.VOTE)
+        fetch = self._read(donor_address, key, pieces)
         try:
             with self._presence.fetching(fetch, begun.quorum_id):
                 donors_state = fetch.run()
@@ -417,7 +412,8 @@ def _differs(
 ) -> bool:
     """Return whether a registered part of the state must be loaded again after a check.
 
-    It must if the check has changed its tensors or, with `compares_values`, if a value differs.
+    It must if the check has changed its tensors or, with `compares_values`, if one of its plain
+    values differs.
     """
     assert isinstance(own_state, Mapping)
     assert isinstance(donors_state, Mapping)

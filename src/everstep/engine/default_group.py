@@ -56,9 +56,8 @@ class DefaultGroupWatch:
             return
         call = frame.f_code.co_name
         # Walk up the stack, out of torch's own functions, to the code that wants the collective.
-        while frame.f_back is not None and _module_of(frame).startswith(
-            _DISTRIBUTED + _AUTOGRAD_WRAPPERS
-        ):
+        torchs_own = _DISTRIBUTED + _AUTOGRAD_WRAPPERS
+        while frame.f_back is not None and _module_of(frame).startswith(torchs_own):
             if _module_of(frame) == _C10D:
                 # The outermost function is the one that the script has called.
                 call = frame.f_code.co_name

@@ -125,9 +125,8 @@ class Entrances:
             self._steps_since_entrance += 1
             return
         if self._steps_since_entrance:
-            self._iteration_lengths = [*self._iteration_lengths, self._steps_since_entrance][
-                -LENGTHS_KEPT:
-            ]
+            lengths = [*self._iteration_lengths, self._steps_since_entrance]
+            self._iteration_lengths = lengths[-LENGTHS_KEPT:]
         self._steps_since_entrance = 1
 
     @property
@@ -139,7 +138,9 @@ class Entrances:
         # A joiner would not wait for the end of such a long iteration.
         if length >= JOINER_WAIT_STEPS_MAX:
             return None
-        return length - self._steps_since_entrance if self._steps_since_entrance <= length else None
+        steps_left = length - self._steps_since_entrance
+        # This iteration may already be longer than the last ones.
+        return steps_left if steps_left >= 0 else None
 
     def ends_iteration(self) -> bool | None:
         """Return whether the next step begins an iteration, or None if the entrances do not tell.

@@ -216,9 +216,8 @@ class Evaluation:
             return {self._own_number: evaluate(self._own_number)}
         if not self._is_listener:
             # Tell the listeners that the evaluation has begun, without waiting for them.
-            self._exchange_bytes(
-                "begun", b"", range(self._share_count, len(self._members)), timeout_s=0.0
-            )
+            listeners = range(self._share_count, len(self._members))
+            self._exchange_bytes("begun", b"", listeners, timeout_s=0.0)
         elif not self._await_beginning():
             return self._shares_on_all_ranks({})
         # Ranks that each hold a part of the model have no way to agree on a retry.

@@ -123,12 +123,10 @@ class FirstWeights:
         fetch = BackgroundFetch(presence.transport.read(address, pre_join_key(presence), pieces))
         fetch.start()
         try:
-            # Wait until the fetch ends, or until the lighthouse no longer names this donor.
-            while (
-                not fetch.has_ended(DONOR_CHECK_INTERVAL_S)
-                and self._ask_for_donor(default=donor) == donor
-            ):
-                pass
+            while not fetch.has_ended(DONOR_CHECK_INTERVAL_S):
+                if self._ask_for_donor(default=donor) != donor:
+                    # The lighthouse no longer names this donor.
+                    break
         finally:
             fetch.stop()
             self.has_written |= bool(pieces.fetched)

@@ -174,9 +174,8 @@ class Contributions(Mapping[MemberId, Contribution]):
             return self
         # The living come first, and keep their newest rows.
         rows = {**self, **earlier, **self}
-        content = array.array(
-            _INT64, [limb for row in rows.values() for limb in _to_limbs(*row.columns)]
-        )
+        limbs = [limb for row in rows.values() for limb in _to_limbs(*row.columns)]
+        content = array.array(_INT64, limbs)
         return Contributions(tuple(rows), content.tobytes())
 
     def shares(self) -> bytes:

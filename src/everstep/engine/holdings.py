@@ -245,9 +245,8 @@ class Holdings:
             weight for module in unclear.values() for weight in module.parameters()
         )
         answers = siblings.gather(shapes + weights.to_bytes(8, "little"))
-        self._must_compare_unclear = bool(unclear) and all(
-            answer.startswith(shapes) for answer in answers
-        )
+        are_shapes_equal = all(answer.startswith(shapes) for answer in answers)
+        self._must_compare_unclear = bool(unclear) and are_shapes_equal
         do_weights_differ = len(set(answers)) > 1
         if self._must_compare_unclear and do_weights_differ:
             self._must_compare_unclear = False

@@ -201,13 +201,11 @@ class _Staging:
         """
         is_taken = self.flags_of(snapshot) == 1
         if earlier is not None:
-            # Count the changed words up to the end of each tensor. A tensor is unchanged if its
-            # count equals that of the tensor before it.
+            # Count the changed words from the beginning up to the end of each tensor.
             changed_words = (self.words != self.words_of(earlier)).cumsum(0)
-            changed_up_to_each_end = changed_words[self._word_counts.cumsum(0) - 1]
-            is_taken &= (
-                changed_up_to_each_end.diff(prepend=changed_up_to_each_end.new_zeros(1)) == 0
-            )
+            totals = changed_words[self._word_counts.cumsum(0) - 1]
+            changed_per_tensor = totals.diff(prepend=totals.new_zeros(1))
+            is_taken &= changed_per_tensor == 0
         has_word = is_taken.repeat_interleave(self._word_counts, output_size=len(self.words))
         torch.where(has_word, self.words_of(snapshot), self.words, out=self.words)
 

@@ -565,9 +565,8 @@ def _end_script(reason: str) -> None:
         return
     # A script that is handling an exception may only be cleaning up, so it gets more time.
     is_cleaning_up = handled_error() is not None
-    exit_timer = threading.Timer(
-        CLEANUP_GRACE_S if is_cleaning_up else STUCK_EXIT_TIMEOUT_S, os._exit, (ExitCode.STUCK,)
-    )
+    delay_s = CLEANUP_GRACE_S if is_cleaning_up else STUCK_EXIT_TIMEOUT_S
+    exit_timer = threading.Timer(delay_s, os._exit, (ExitCode.STUCK,))
     exit_timer.daemon = True
     exit_timer.start()
     if is_cleaning_up:

@@ -162,10 +162,8 @@ class Recovery:
 
         Once, early in the training, this also checks that the state can be saved and sent.
         """
-        if (
-            not self._is_state_checked
-            and self._presence.replica.stopwatch.steps >= CHECK_AFTER_STEPS
-        ):
+        steps = self._presence.replica.stopwatch.steps
+        if not self._is_state_checked and steps >= CHECK_AFTER_STEPS:
             self._is_state_checked = True
             if self._presence.replica.lighthouse or self._state.has_checkpointer:
                 self._state.check()

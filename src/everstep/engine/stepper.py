@@ -515,9 +515,8 @@ class Stepper:
         if vote.standing is None:
             ended = decode_vote(quorum.id, group.least(END_OF_STEP, numbers))
         else:
-            ended = decode_vote(
-                quorum.id, *group.least_and_each(END_OF_STEP, numbers, vote.standing)
-            )
+            minimum, standings = group.least_and_each(END_OF_STEP, numbers, vote.standing)
+            ended = decode_vote(quorum.id, minimum, standings)
         self._presence.feed(ended)
 
     def _cast_ballot(self, ballot: Ballot) -> VoteCast | None:
@@ -618,9 +617,8 @@ class Stepper:
         is_committed = not is_evicted and step == attempt_id.step + 1
         why = "" if is_committed else self._abort_reason(is_evicted)
         saves = is_committed and self.recovery.checkpoints.is_due(step)
-        outcome = self._presence.agree_on_outcome(
-            Outcome(is_committed, step, why, saves, lets_in, is_state_requested)
-        )
+        own_outcome = Outcome(is_committed, step, why, saves, lets_in, is_state_requested)
+        outcome = self._presence.agree_on_outcome(own_outcome)
         self.along.step_ended(outcome)
         contributions = self.contributions if outcome.committed else Contributions()
         first_header = self._attempt.headers[0]

@@ -194,7 +194,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             token_count = torch.as_tensor(token_count, dtype=torch.float32)
             # Suppress the warning that a count was reduced before a group failed. An average count
             # stays valid after such a failure, and users cannot change this code anyway.
-            engine_of(self.manager).advice.speaks_of_counts = False
+            engine_of(self.manager).advice.may_warn_of_counts = False
             self.manager.allreduce(token_count).wait()
         return batches, token_count
 

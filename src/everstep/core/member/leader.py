@@ -133,6 +133,10 @@ class Leader(Replica):
     def has_everyone_left(self) -> bool:
         return len(self._reports[Leave]) == self.group_size
 
+    @property
+    def _has_all_ballots(self) -> bool:
+        return len(self._reports[Ballot]) == self.group_size
+
     def next_move(self, *, at_vote: bool = False) -> Move:
         """Return the next move. Once this rank has done its part, it waits for the others."""
         move = super().next_move(at_vote=at_vote)
@@ -144,9 +148,7 @@ class Leader(Replica):
                 return Wait("the other ranks of this group to recover")
             case Reduce() if LEADER_RANK in reports[UnitReduced]:
                 return Wait("the other ranks' reductions")
-            case Vote() if (
-                LEADER_RANK in reports[Ballot] and len(reports[Ballot]) < self.group_size
-            ):
+            case Vote() if LEADER_RANK in reports[Ballot] and not self._has_all_ballots:
                 return Wait("the other ranks' votes")
             case Compare() if LEADER_RANK in reports[Compared]:
                 return Wait("the other ranks to compare their weights")
@@ -160,7 +162,7 @@ class Leader(Replica):
             return None, []
         ballots = self._reports[Ballot]
         ballots[LEADER_RANK] = ballot
-        if len(ballots) != self.group_size:
+        if not self._has_all_ballots:
             return None, []
         return self.cast_vote(_group_ballot(ballots)), []
 

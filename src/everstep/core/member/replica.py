@@ -202,10 +202,8 @@ class Replica(ReplicaState):
         if self._may_be_late and now >= self._check_lateness_at:
             out += self._step_aside_if_late(now)
         if self._leave_deadline is not None and now >= self._leave_deadline and not self.has_left:
-            out += [
-                *self._leave("drained: nobody took its place in time"),
-                *self._abort_collectives(),
-            ]
+            out += self._leave("drained: nobody took its place in time")
+            out += self._abort_collectives()
         return out
 
     def next_deadline(self) -> float | None:
@@ -375,11 +373,9 @@ class Replica(ReplicaState):
     def _switch(self, switch: Switch) -> list[Effect]:
         """Enter the quorum to which the lighthouse invites this member, if it has no state (L4)."""
         next_quorum = self._resolve(switch.quorum_id, switch.members)
-        if (
-            next_quorum is None
-            or self.lineage is not None
-            or not next_quorum.is_member(self.member)
-        ):
+        if next_quorum is None or self.lineage is not None:
+            return []
+        if not next_quorum.is_member(self.member):
             return []
         if self.quorum is not None and next_quorum.id <= self.quorum.id:
             return []
@@ -407,12 +403,8 @@ class Replica(ReplicaState):
         self.has_dropped = False
         self._change_phase(Transition.STATE_TAKEN)
         self._enter(next_quorum)
-        return [
-            *out,
-            Log(
-                "switched in", {"quorum": str(next_quorum.id), "members": len(next_quorum.members)}
-            ),
-        ]
+        fields = {"quorum": str(next_quorum.id), "members": len(next_quorum.members)}
+        return [*out, Log("switched in", fields)]
 
     def _refused(self, message: Refused) -> list[Effect]:
         """Handle a refusal. Most refusals end this member's part in the job.

@@ -532,9 +532,8 @@ class ReplicaState:
     def hello(self) -> Hello:
         """Return the first message on a link, which describes this member's whole state."""
         config = self.config
-        last = self.quorum or max(
-            self._known_quorums.values(), key=lambda known: known.id, default=None
-        )
+        known = self._known_quorums.values()
+        last = self.quorum or max(known, key=lambda quorum: quorum.id, default=None)
         peers = last.member_ids[:PEERS_NAMED_MAX] if last is not None else ()
         return Hello(
             report=self.report(),
