@@ -27,6 +27,7 @@ from everstep.core.lighthouse.decision import (
     count_round,
     resolve,
 )
+from everstep.core.lighthouse.founding import GONE_FOR_CERTAIN
 from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, OpenRound, Peer
 from everstep.core.lighthouse.progress import is_of_the_script
 from everstep.core.messages import (
@@ -58,6 +59,8 @@ from everstep.core.types import (
 PROPOSAL_PAUSE_MIN_S = 0.01
 # A suspect with one of these causes may be alive, so any later evidence replaces the cause.
 WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)
+# A round does not wait for a suspect with one of these causes. A closed link may still open again.
+WILL_NOT_RETURN = (*KNOWN_DEAD, Cause.SUPERSEDED)
 NOBODY_HOLDS = "every group that held the state is dead; the next one that comes begins anew"
 
 
@@ -99,9 +102,7 @@ class Reconfigurer:
             # A group is *gone* if it is certain that none of its processes holds state.
             state.note_gone(member.replica_id)
         if member in state.suspects:
-            if cause is Cause.PROCESS_EXITED or state.suspects[member] in WEAK_EVIDENCE:
-                state.suspects[member] = cause
-            return []
+            return self._add_evidence(member, cause, now)
         if member not in state.known_members:
             return self._refuse(member, "not heard of while it waited to join: " + detail)
         out = self._note_suspect(member, cause, detail)
@@ -118,6 +119,28 @@ class Reconfigurer:
         else:
             out += self.propose(now)
         return out
+
+    def _add_evidence(self, suspect: MemberId, cause: Cause, now: float) -> list[Effect]:
+        """Act on more evidence against a member that is a suspect already."""
+        state = self._state
+        self._revise_cause(suspect, cause)
+        # A round waits for a suspect only if all members had fallen silent together.
+        if state.round is None or suspect not in state.round.missing:
+            return []
+        if cause not in WILL_NOT_RETURN:
+            return []
+        del state.round.missing[suspect]
+        return self.try_grant(now)
+
+    def _revise_cause(self, suspect: MemberId, cause: Cause) -> None:
+        """Keep the stronger of a suspect's two causes (rule G1b).
+
+        Most evidence comes only once. If it were dropped, the job would wait for the dead for ever.
+        """
+        known = self._state.suspects[suspect]
+        shows_it_gone = cause in GONE_FOR_CERTAIN and known not in GONE_FOR_CERTAIN
+        if cause is Cause.PROCESS_EXITED or shows_it_gone or known in WEAK_EVIDENCE:
+            self._state.suspects[suspect] = cause
 
     def _note_suspect(self, member: MemberId, cause: Cause, detail: str) -> list[Effect]:
         self._state.suspects[member] = cause
@@ -222,7 +245,7 @@ class Reconfigurer:
         }
         for member in [m for m in state.round.missing if m not in waiting_on]:
             if member in state.suspects:
-                state.suspects[member] = Cause.NO_READY
+                self._revise_cause(member, Cause.NO_READY)
                 continue
             timeout_s = state.config.heartbeat_timeout_s
             why = f"no answer to round {state.round.id} within {timeout_s:g} s"
@@ -246,10 +269,11 @@ class Reconfigurer:
         """Return the other connected members if all members fell silent together, and else [].
 
         Such a silence means that the members' network or the lighthouse's has failed. Now that
-        `member` answers again, the others may soon do so too.
+        `member` answers again, the others may soon do so too. A joiner's answer shows nothing of
+        that, since the joiner was never silent.
         """
         state = self._state
-        if state.current is None:
+        if state.current is None or not state.is_current(member):
             return []
         if len(state.suspects) + len(state.departed) < len(state.current.members):
             # Fast path: every answer gets here, so it must not iterate over the members.

@@ -10,6 +10,7 @@ import msgspec
 
 from everstep.core.commands import everstep_command
 from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobConfig, JobState
+from everstep.core.types import MemberId
 
 NAMED_MAX = 8
 DAY_S = 86_400
@@ -46,7 +47,7 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
         cause = state.suspects.get(member)
         if member in reports or member in state.joiners or cause in KNOWN_DEAD:
             continue
-        if state.roster.is_replaced(member) or (is_held and member not in state.round.missing):
+        if _has_started_anew(state, member) or (is_held and member not in state.round.missing):
             continue
         # A member is missed if it has not connected since the lighthouse began, or if it seems to
         # have failed and all others have answered the failure round.
@@ -56,6 +57,17 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
             # A stuck member still sends heartbeats, so it is missed since the round opened.
             missed[member.replica_id] = min(heard_at, state.round.opened_at)
     return missed
+
+
+def _has_started_anew(state: JobState, member: MemberId) -> bool:
+    """Return whether a newer process of the member's group waits to join.
+
+    One that has fallen silent is connected, but does not wait. founding.py takes it for no proof
+    of the member's death, so the operator must be told of the group.
+    """
+    if not state.roster.is_replaced(member):
+        return False
+    return state.roster.groups[member.replica_id].member in state.joiners
 
 
 def has_just_begun(state: JobState, now: float) -> bool:

@@ -1,0 +1,160 @@
+"""What shows a suspect's death is never forgotten, so no job waits for ever for the dead (G1b)."""
+
+import pytest
+
+from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.lighthouse.reconfiguration import WEAK_EVIDENCE, Reconfigurer
+from everstep.core.messages import Cause
+from tests.simulator.failovers import FailoverWorld
+from tests.simulator.process import Process
+from tests.simulator.sabotage import SabotagedLighthouse
+from tests.simulator.test_newcomers import Compiles, Lighthouse
+from tests.simulator.test_outages import Story
+
+# This seed draws a `min_replicas` of 1.
+SEED = 1
+
+
+class _LetsTheLastEvidenceCount(Reconfigurer):
+    def _add_evidence(self, suspect, cause, now):
+        self._revise_cause(suspect, cause)
+        return []
+
+    def _revise_cause(self, suspect, cause):
+        self._state.suspects[suspect] = cause
+
+
+class LetsTheLastEvidenceCount(SabotagedLighthouse):
+    """A round waits for a dead suspect, which then counts as one that has merely not answered."""
+
+    changes_type = _LetsTheLastEvidenceCount
+
+
+class _KeepsANewcomerWarmingUp(Reconfigurer):
+    def _revise_cause(self, suspect, cause):
+        if cause is Cause.PROCESS_EXITED or self._state.suspects[suspect] in WEAK_EVIDENCE:
+            self._state.suspects[suspect] = cause
+
+
+class KeepsANewcomerWarmingUp(Lighthouse, SabotagedLighthouse):
+    """A member that is suspected for its slow start counts as alive, unless an agent says no."""
+
+    changes_type = _KeepsANewcomerWarmingUp
+
+
+def until_logged(story, event, **fields):
+    def is_logged():
+        logs = story.lighthouse.logs
+        return any(log.event == event and fields.items() <= log.fields.items() for log in logs)
+
+    assert story._run_until(is_logged, story.now + 20.0)
+
+
+def all_fall_silent_and_only_g0_answers(story):
+    """The node of g1 has lost power, so its link stays open."""
+    story.processes["g0"].stall_link(3.0)
+    story.processes["g1"].kill(is_noticed=False)
+    until_logged(story, "all were silent; the others get as long to come back")
+
+
+def all_members_die_in_a_round(story):
+    all_fall_silent_and_only_g0_answers(story)
+    story.processes["g0"].kill()
+    story.wait(0.1)
+    story.restart("g1")
+    story.wait(12.0)
+    story.restart("g0")
+
+
+# The verdict "lost" means that the new processes still wait at the end.
+@pytest.mark.parametrize(
+    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (LetsTheLastEvidenceCount, "lost")]
+)
+def test_a_job_begins_anew_when_all_die_after_they_fell_silent_together(lighthouse, verdict):
+    outcome = Story(SEED, all_members_die_in_a_round, groups=2, lighthouse_type=lighthouse).run()
+    assert outcome.verdict == verdict, outcome
+
+
+def test_a_group_that_was_left_out_goes_on_when_all_others_die_after_they_fell_silent():
+    def plot(story):
+        story.processes["g2"].cut_off(15.0)
+        until_logged(story, "member evicted")
+        story.wait(1.0)
+        all_members_die_in_a_round(story)
+
+    story = Story(SEED, plot, groups=3)
+    outcome = story.run()
+    assert outcome.verdict == "ok", outcome
+    assert {process.replica.lineage.history for process in story.living()} == {f"h{SEED}-1.1"}
+    assert story.operator.did == []
+
+
+def test_the_job_goes_on_when_the_last_member_loses_power_after_a_failover():
+    """In this schedule the former leader's group is left out, and then alone holds the state."""
+    world = FailoverWorld(1335, groups=3, skew=2.0)
+    outcome = world.run()
+    assert outcome.verdict == "ok", outcome
+    assert {process.replica.lineage.history for process in world.living()} == {"hg0.1/1-1.1"}
+
+
+def test_a_round_waits_no_longer_for_a_silent_member_that_has_been_replaced():
+    def plot(story):
+        all_fall_silent_and_only_g0_answers(story)
+        story.restart("g1")
+        story.wait(1.0)
+        assert not story.processes["g0"].replica.is_frozen
+
+    outcome = Story(SEED, plot, groups=2).run()
+    assert outcome.verdict == "ok", outcome
+
+
+def all_die_while_a_newcomer_is_left_out(story):
+    # The members first learn their pace.
+    story.wait(8.0)
+    story.die_and_return("g1")
+    until_logged(story, "member failed", cause=Cause.WARMING_UP)
+    story.process_type = Process
+    for group in ("g0", "g1"):
+        story.die_and_return(group)
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "verdict"), [(Lighthouse, "ok"), (KeepsANewcomerWarmingUp, "lost")]
+)
+def test_a_job_begins_anew_when_all_die_while_a_newcomer_is_left_out(lighthouse, verdict):
+    plot = all_die_while_a_newcomer_is_left_out
+    outcome = Story(SEED, plot, groups=2, process_type=Compiles, lighthouse_type=lighthouse).run()
+    assert outcome.verdict == verdict, outcome
+
+
+def test_the_operator_is_told_of_a_group_whose_new_process_has_fallen_silent_too():
+    def plot(story):
+        for process in story.living():
+            process.kill(is_noticed=False)
+        story.wait(3.0)
+        story.restart("g0")
+        story.wait(1.0)
+        story.processes["g0"].kill(is_noticed=False)
+        story.wait(3.0)
+        story.restart("g1")
+
+    story = Story(SEED, plot, groups=2)
+    outcome = story.run()
+    assert outcome.verdict == "ok", outcome
+    assert story.operator.did == ["drain"]
+
+
+def test_a_joiners_answer_does_not_use_up_the_time_that_silent_members_get_to_come_back():
+    def plot(story):
+        story.processes["g0"].stall_link(6.0)
+        story.processes["g1"].stall_link(6.5)
+        story.start_process("g2")
+        story.wait(1.0)
+        # The joiner gets its Notice only when both members are suspects.
+        story.processes["g2"].stall_link(1.5, up=False)
+        story.wait(8.0)
+
+    story = Story(SEED, plot, groups=2)
+    outcome = story.run()
+    assert outcome.verdict == "ok", outcome
+    assert [process.replica.evictions for process in story.living()] == [0, 0, 0]
