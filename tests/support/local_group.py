@@ -23,7 +23,7 @@ class LocalProcessGroup(ReconfigurableProcessGroup):
         self._aborted: QuorumId | None = None
         self._is_closed = False
 
-    def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
+    def configure(self, membership: Membership, payload: bytes = b"") -> list[bytes]:
         if membership.size != 1:
             raise ValueError(
                 f"a group of {membership.size} members needs sockets: use GlooProcessGroup"
@@ -34,7 +34,7 @@ class LocalProcessGroup(ReconfigurableProcessGroup):
             )
         self._raise_if_severed(membership.quorum_id)
         self._membership = membership
-        return [said]
+        return [payload]
 
     def abort(self, up_to: QuorumId) -> None:
         if self._aborted is None or up_to > self._aborted:

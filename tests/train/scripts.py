@@ -104,11 +104,11 @@ class FaultyGroup(ProcessGroupWithVotes):
         self._configured = 0
         self.aborted = threading.Event()
 
-    def configure(self, membership: Membership, said: bytes = b"") -> list[bytes]:
+    def configure(self, membership: Membership, payload: bytes = b"") -> list[bytes]:
         self.aborted.clear()
         self._configured += 1
         self._strike("rebuild")
-        everybodys = self._real.configure(membership, said)
+        everybodys = self._real.configure(membership, payload)
         self._strike("rebuilt")
         return everybodys
 

@@ -1,8 +1,8 @@
 """The course of a campaign: each contender meets the failures, and is then judged.
 
-A *contender* is Everstep, or a *rival* that it is compared with, such as torchft. The *probe* is a
-module that is loaded into every worker, and records its steps. With `--replay`, the judge then
-trains the recorded steps again.
+A *contender* is Everstep, or a baseline that it is compared with, such as torchft. probe.py is
+loaded into every worker, and records its steps. With `--replay`, the judge then trains the recorded
+steps again.
 """
 
 import concurrent.futures
@@ -24,35 +24,37 @@ from everstep.campaign.judge.verdict import UNDISTURBED_RUNS, retrain
 from everstep.campaign.machines import Machines
 from everstep.campaign.plan import Contender, Plan
 from everstep.campaign.results import Results
-from everstep.campaign.schedule import CALM_STEPS, KINDS
+from everstep.campaign.schedule import CALM_STEPS_MIN, KINDS
 from everstep.campaign.storage import Storage
 from everstep.campaign.strikes import Strikes
 from everstep.errors import ConfigError, EverstepError
 
 # Writing the results takes processor time from the job, so it is not done more often than this.
 WRITE_EVERY_S = 60.0
+# The time that a probe gets to save the final weights.
+FINAL_SAVE_STEPS = 3
 
 
-def run(plan: Plan, environ: Mapping[str, str], rivals: Sequence[Contender] = ()) -> int:
+def run(plan: Plan, environ: Mapping[str, str], baselines: Sequence[Contender] = ()) -> int:
     """Carry the plan out, and return the exit code: 0 if Everstep's run has passed."""
     plan.check()
     sandbox.enter(environ)
-    _try_replay(plan)
+    _check_replay_file(plan)
     results = Results(plan)
     try:
-        for contender in (plan.everstep, *rivals):
-            is_rival = contender in rivals
+        for contender in (plan.everstep, *baselines):
+            is_baseline = contender in baselines
             try:
                 _put_through_failures(plan, contender, environ, results)
             except EverstepError as error:
-                if not is_rival:
+                if not is_baseline:
                     raise
-                _say(f"{contender.name}: {error}")
+                _print(f"{contender.name}: {error}")
             results.write()
-            _retrain(plan, contender, results, runs=0 if is_rival else UNDISTURBED_RUNS)
+            _retrain(plan, contender, results, runs=0 if is_baseline else UNDISTURBED_RUNS)
     finally:
         if tables := results.write():
-            _say(f"\n{tables}\nThe tables, the picture and all logs are in {plan.results}")
+            _print(f"\n{tables}\nThe tables, the picture and all logs are in {plan.results}")
     return 0 if results.verdicts[plan.everstep.name].is_passed else 1
 
 
@@ -68,19 +70,21 @@ def _put_through_failures(
         # The machine "head" never fails. It runs the contender's service, if there is one.
         machines = stack.enter_context(Machines(["head", *plan.machines], folder, variables))
         job = Job(plan, contender, machines, folder)
-        _say(f"{contender.name} starts on {plan.nodes} nodes. Their logs are in {folder / 'logs'}")
+        _print(
+            f"{contender.name} starts on {plan.nodes} nodes. Their logs are in {folder / 'logs'}"
+        )
         if contender.service:
             machines.start("head", contender.service)
         job.start(*job.nodes)
         try:
-            job.until_whole()
+            job.until_all_train()
             _strike_all(job, Strikes(job, storage), results)
         except Finished:
-            job.note(Trouble(time.monotonic(), "the script ended early; give it more steps"))
+            job.record(Trouble(time.monotonic(), "the script ended early; give it more steps"))
         except Stalled as stalled:
-            if job.steps == 0:
+            if job.steps_seen == 0:
                 raise EverstepError(f"no torch optimizer has made a step: {stalled}") from None
-            job.note(Trouble(time.monotonic(), f"the campaign gave up: {stalled}"))
+            job.record(Trouble(time.monotonic(), f"the campaign gave up: {stalled}"))
 
 
 def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, str]:
@@ -107,27 +111,25 @@ def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:
     for number, planned in enumerate(schedule, start=1):
         failure = strikes.strike(planned)
         place = f" ({failure.node})" if failure.node else ""
-        _say(
+        _print(
             f"{job.contender.name} {number}/{len(schedule)}: {KINDS[failure.kind]}{place}; all "
             f"workers train again after {failure.whole_at - failure.at:.1f} s"
         )
         if time.monotonic() > written_at + WRITE_EVERY_S:
             results.write()
             written_at = time.monotonic()
-    # Let the job train for the least number of steps that lie between two failures.
-    job.until_steps(CALM_STEPS[0])
-    job.note_usage()
-    # The replay is to end at the job's last weights. So tell the probe of one worker to save its
-    # weights, and give it a few steps to do that.
-    job.order(job.worker(job.nodes[0], 0), "keep")
-    job.until_steps(3)
+    job.until_steps(CALM_STEPS_MIN)
+    job.record_usage()
+    # The replay is to end at the job's last weights, so one worker is told to save them.
+    job.send_order(job.worker_pid(job.nodes[0], local_rank=0), "keep")
+    job.until_steps(FINAL_SAVE_STEPS)
 
 
-def _try_replay(plan: Plan) -> None:
+def _check_replay_file(plan: Plan) -> None:
     """Refuse a file for the replay that does not work, now and not after all the failures."""
     if plan.replay is None:
         return
-    with _pool() as pool:
+    with _process_pool() as pool:
         if error := pool.submit(_recipe_of(plan).try_out).exception():
             raise ConfigError(
                 f"--replay {plan.replay} needs a class Plain, as `everstep help campaign` shows. "
@@ -136,11 +138,13 @@ def _try_replay(plan: Plan) -> None:
 
 
 def _retrain(plan: Plan, contender: Contender, results: Results, runs: int) -> None:
+    """Replay the contender's run, and train `runs` times without failures to compare with it."""
     if plan.replay is None:
         return
-    _say(f"The judge replays that run{f', and trains {runs} times undisturbed' if runs else ''}.")
+    further_runs = f", and trains {runs} times undisturbed" if runs else ""
+    _print(f"The judge replays that run{further_runs}.")
     folder = results.folder_of(contender.name)
-    with _pool() as pool:
+    with _process_pool() as pool:
         results.retrainings[contender.name] = retrain(folder, _recipe_of(plan), pool, runs=runs)
     results.write()
     if results.verdicts[contender.name].is_passed or not runs:
@@ -149,11 +153,11 @@ def _retrain(plan: Plan, contender: Contender, results: Results, runs: int) -> N
 
 def _recipe_of(plan: Plan) -> Recipe:
     assert plan.replay is not None
-    return Recipe(plan.replay.resolve(), plan.script[1:])
+    return Recipe(plan.replay.resolve(), arguments=plan.script[1:])
 
 
 @contextlib.contextmanager
-def _pool() -> Iterator[concurrent.futures.Executor]:
+def _process_pool() -> Iterator[concurrent.futures.Executor]:
     """Yield a pool of processes, one for each core. After Ctrl-C it begins no more work."""
     cores = len(os.sched_getaffinity(0))
     context = multiprocessing.get_context("spawn")
@@ -166,6 +170,6 @@ def _pool() -> Iterator[concurrent.futures.Executor]:
             raise
 
 
-def _say(text: str) -> None:
+def _print(text: str) -> None:
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()

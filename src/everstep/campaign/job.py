@@ -1,7 +1,7 @@
 """One contender's job on its machines: starts it, follows its steps, and waits for conditions.
 
 A *contender* is a launcher with its script, which the campaign puts through failures. Each worker
-loads a *probe* (probe.py), which writes the worker's steps to a file and obeys orders.
+loads probe.py, which writes the worker's steps to a file and obeys the campaign's orders.
 """
 
 import collections
@@ -11,6 +11,7 @@ import statistics
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from everstep.campaign.judge.records import Event, Step, Trouble, Usage, line_of, parse
 from everstep.campaign.machines import Machines, usage_of
@@ -19,6 +20,7 @@ from everstep.errors import EverstepError
 
 POLL_S = 0.05
 LOG_LINES_SHOWN = 15
+RECENT_STEPS = 10
 
 
 class Stalled(Exception):
@@ -27,6 +29,14 @@ class Stalled(Exception):
 
 class Finished(Exception):
     """The script has come to its end."""
+
+
+class _JobStep(NamedTuple):
+    """One step of the whole job."""
+
+    at: float
+    # The digest of the weights after the step.
+    weights: str
 
 
 class Job:
@@ -38,16 +48,14 @@ class Job:
         self.nodes = plan.machines[: plan.nodes]
         self.spares = plan.machines[plan.nodes :]
         self.without_power: set[str] = set()
-        # The number of steps that have been seen, lost ones included.
-        self.steps = 0
+        # This includes the steps that were lost later.
+        self.steps_seen = 0
         self._folder = folder
         # The last step that counted, of each node and local rank. A step does not count while its
         # worker only follows the others to catch up.
-        self._latest: dict[tuple[str, int], Step] = {}
-        # When the last steps of the job were made, and the weights that they have led to.
-        self._recent: collections.deque[tuple[float, str]] = collections.deque(maxlen=10)
-        # How far the file of each worker has been read.
-        self._offsets: dict[Path, int] = {}
+        self._last_step_of: dict[tuple[str, int], Step] = {}
+        self._recent_steps: collections.deque[_JobStep] = collections.deque(maxlen=RECENT_STEPS)
+        self._read_offsets: dict[Path, int] = {}
 
     # ---- acting
 
@@ -73,35 +81,39 @@ class Job:
         self.without_power.difference_update(nodes)
         self.start(*nodes)
 
-    def order(self, pid: int, text: str) -> Path:
+    def send_order(self, pid: int, text: str) -> Path:
         """Order a worker's probe to hang, raise or lag, for example. Return the order's file."""
         # The file is renamed into place, so that the probe never reads half an order.
         draft = self._folder / "orders" / "draft"
         draft.write_text(text)
         return draft.rename(draft.with_name(str(pid)))
 
-    def note(self, event: Event) -> None:
+    def record(self, event: Event) -> None:
         with (self._folder / "events.jsonl").open("ab") as file:
             file.write(line_of(event))
 
-    def note_usage(self) -> None:
+    def record_usage(self) -> None:
         for node in self.nodes:
-            roles = {self.worker(node, rank): "worker" for rank in range(self.plan.nproc_per_node)}
+            roles = {
+                self.worker_pid(node, rank): "worker" for rank in range(self.plan.nproc_per_node)
+            }
             roles[self.machines.programs[node].pid] = "launcher"
             for pid, role in roles.items():
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                    self.note(Usage(node, pid, role, *usage_of(pid)))
+                    self.record(Usage(node, pid, role, *usage_of(pid)))
 
     # ---- asking
 
-    def worker(self, node: str, local_rank: int) -> int:
-        return self._latest[node, local_rank].pid
+    def worker_pid(self, node: str, local_rank: int) -> int:
+        return self._last_step_of[node, local_rank].pid
 
     @property
     def step_s(self) -> float:
         """The usual time of the last steps."""
-        times = [at for at, _ in self._recent]
-        return statistics.median([b - a for a, b in itertools.pairwise(times)] or [0.0])
+        durations = [
+            after.at - before.at for before, after in itertools.pairwise(self._recent_steps)
+        ]
+        return statistics.median(durations) if durations else 0.0
 
     # ---- waiting
 
@@ -121,42 +133,43 @@ class Job:
 
     def until_steps(self, count: int) -> None:
         """Wait for so many more steps. The patience applies to each of them."""
-        goal = self.steps + count
-        while self.steps < goal:
+        goal = self.steps_seen + count
+        while self.steps_seen < goal:
             self._until_next_step()
 
     def _until_next_step(self) -> None:
-        seen = self.steps
-        self.until(lambda: self.steps > seen, "the job made a step")
+        seen = self.steps_seen
+        self.until(lambda: self.steps_seen > seen, "the job made a step")
 
-    def until_whole(self) -> None:
+    def until_all_train(self) -> None:
         """Wait until each worker has contributed to a step."""
         since = time.monotonic()
-        places = list(itertools.product(self.nodes, range(self.plan.nproc_per_node)))
+        workers = list(itertools.product(self.nodes, range(self.plan.nproc_per_node)))
 
-        def is_whole() -> bool:
-            return all(place in self._latest and self._latest[place].at > since for place in places)
+        def has_trained(worker: tuple[str, int]) -> bool:
+            return worker in self._last_step_of and self._last_step_of[worker].at > since
 
-        self.until(is_whole, "all workers trained")
+        self.until(lambda: all(map(has_trained, workers)), "all workers trained")
 
     def _read_steps(self) -> None:
         steps = []
         for file in (self._folder / "steps").iterdir():
-            offset = self._offsets.get(file, 0)
+            offset = self._read_offsets.get(file, 0)
             if file.stat().st_size > offset:
                 with file.open("rb") as stream:
                     stream.seek(offset)
                     text = stream.read()
                 # An unfinished last line is read again the next time.
-                self._offsets[file] = offset + text.rfind(b"\n") + 1
+                self._read_offsets[file] = offset + text.rfind(b"\n") + 1
                 steps += [it for it in parse(text) if isinstance(it, Step) and it.counts]
         for step in sorted(steps, key=lambda it: it.at):
-            self._latest[step.node, step.local_rank] = step
-            # Every worker reports each step. To count it once, look only at the first part of a
-            # sharded model, and skip a report whose digest of the weights (`after`) is known.
-            if step.part == 0 and all(step.after != weights for _, weights in self._recent):
-                self._recent.append((step.at, step.after))
-                self.steps += 1
+            self._last_step_of[step.node, step.local_rank] = step
+            # Every worker reports each step, but it must count once. So of a sharded model only the
+            # first part counts.
+            is_known = any(known.weights == step.after for known in self._recent_steps)
+            if step.part == 0 and not is_known:
+                self._recent_steps.append(_JobStep(step.at, weights=step.after))
+                self.steps_seen += 1
 
     def _restart_ended(self) -> None:
         """Start each launcher again that has ended by itself."""
@@ -167,12 +180,12 @@ class Job:
                 continue
             self._read_steps()
             log = self.machines.log(node)
-            if self.steps == 0:
+            if self.steps_seen == 0:
                 lines = log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:]
-                said = f"the job ended with code {code} before its first step. {log} ends with:"
-                raise EverstepError("\n".join([said, *lines]))
+                heading = f"the job ended with code {code} before its first step. {log} ends with:"
+                raise EverstepError("\n".join([heading, *lines]))
             if code == 0:
                 raise Finished
             if not self.contender.restarts_all:
-                self.note(Trouble(time.monotonic(), f"the launcher of {node} ended with {code}"))
+                self.record(Trouble(time.monotonic(), f"the launcher of {node} ended with {code}"))
             self.start(node)

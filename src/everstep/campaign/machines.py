@@ -42,14 +42,14 @@ class Machines:
     def start(self, name: str, command: Sequence[str]) -> None:
         # The campaign has a /run of its own (sandbox.py). It is in memory, and the path is short
         # enough for a Unix socket.
-        disk = Path("/run", self._folder.name, name)
-        disk.mkdir(parents=True, exist_ok=True)
+        tmp_folder = Path("/run", self._folder.name, name)
+        tmp_folder.mkdir(parents=True, exist_ok=True)
         enter = ["nsenter", f"--net={self.network.file(name)}", "unshare", "--mount", "--uts"]
         boot = ["sh", "-c", _BOOT, "sh", name, str(self._folder / "hosts")]
         with self.log(name).open("ab") as log:
             self.programs[name] = subprocess.Popen(
                 [*enter, *boot, *command],
-                env={**self._environ, "TMPDIR": str(disk)},
+                env={**self._environ, "TMPDIR": str(tmp_folder)},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -63,18 +63,22 @@ class Machines:
         """Kill all processes of these machines, and return when they are gone."""
         programs = [self.programs.pop(name) for name in names if name in self.programs]
         pids = [program.pid for program in programs if program.poll() is None]
+        pids += self._processes_of(names)
         # Repeat until no process is found, since one may have forked after it was listed.
-        while pids := [*pids, *(pid for name in names for pid in self._processes(name))]:
+        while pids:
             # Stop them all first, so that none reacts to the death of another.
-            for number in (signal.SIGSTOP, signal.SIGKILL):
+            for signal_number in (signal.SIGSTOP, signal.SIGKILL):
                 for pid in pids:
                     with contextlib.suppress(ProcessLookupError):
-                        os.kill(pid, number)
+                        os.kill(pid, signal_number)
             for program in programs:
                 program.wait()
-            pids = []
+            pids = self._processes_of(names)
 
-    def _processes(self, name: str) -> list[int]:
+    def _processes_of(self, names: Sequence[str]) -> list[int]:
+        return [pid for name in names for pid in self._processes_in_namespace(name)]
+
+    def _processes_in_namespace(self, name: str) -> list[int]:
         """Return the ids of all processes in this machine's network namespace."""
         namespace = os.stat(self.network.file(name))
         pids = []
@@ -87,5 +91,6 @@ class Machines:
 
 def usage_of(pid: int) -> tuple[float, int]:
     """Return a process's resident memory in MB, and the number of its descriptors."""
-    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    return round(pages * os.sysconf("SC_PAGE_SIZE") / 1e6, 1), len(os.listdir(f"/proc/{pid}/fd"))
+    resident_pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    megabytes = round(resident_pages * os.sysconf("SC_PAGE_SIZE") / 1e6, 1)
+    return megabytes, len(os.listdir(f"/proc/{pid}/fd"))

@@ -8,45 +8,46 @@ import os
 import subprocess
 from collections.abc import Iterable
 
-_numbers = itertools.count()
+_instance_numbers = itertools.count()
 
 
 class Hosts:
     """`with Hosts(["a", "b"]) as hosts` makes them. All can reach each other at first."""
 
     def __init__(self, names: Iterable[str]) -> None:
-        self._prefix = f"es{os.getpid()}-{next(_numbers)}"
+        self._prefix = f"es{os.getpid()}-{next(_instance_numbers)}"
         self._router = f"{self._prefix}-router"
-        self._numbers = {name: number for number, name in enumerate(names)}
-        self._made: list[str] = []
-        self._lost: dict[tuple[str, str], None] = {}
+        self._subnet_of = {name: number for number, name in enumerate(names)}
+        self._made_namespaces: list[str] = []
+        # An ordered set of (sender, receiver).
+        self._blocked_paths: dict[tuple[str, str], None] = {}
 
     def __enter__(self) -> "Hosts":
         try:
-            self._make(self._router)
+            self._make_namespace(self._router)
             _ip("netns", "exec", self._router, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
-            for name, number in self._numbers.items():
-                self._add(self._namespace(name), number)
+            for name, number in self._subnet_of.items():
+                self._add_host(self._namespace(name), number)
         except BaseException:
-            self._remove()
+            self._remove_namespaces()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._remove()
+        self._remove_namespaces()
 
     def file(self, name: str) -> str:
         """Return the path of the file through which a process enters the host's namespace."""
         return f"/run/netns/{self._namespace(name)}"
 
     def address(self, name: str) -> str:
-        return f"10.77.{self._numbers[name]}.2"
+        return f"10.77.{self._subnet_of[name]}.2"
 
     def lose(self, sender: str, receiver: str) -> None:
         """From here on nothing that `sender` sends to `receiver` arrives."""
-        if (sender, receiver) not in self._lost:
-            self._lost[sender, receiver] = None
-            self._rule("add", sender, receiver)
+        if (sender, receiver) not in self._blocked_paths:
+            self._blocked_paths[sender, receiver] = None
+            self._blackhole_path("add", sender, receiver)
 
     def cut(self, these: Iterable[str], those: Iterable[str]) -> None:
         """Drop all packets between `these` hosts and `those`, in both directions."""
@@ -56,80 +57,59 @@ class Hosts:
 
     def cut_off(self, *names: str) -> None:
         """Cut the named hosts off from all others. They can still reach each other."""
-        self.cut(names, [name for name in self._numbers if name not in names])
+        self.cut(names, [name for name in self._subnet_of if name not in names])
 
     def unplug(self, name: str) -> None:
         """Nothing passes this host's cable, whatever `cut` and `heal` say, until `plug`."""
-        self._cable("add", name)
+        self._blackhole_host("add", name)
 
     def plug(self, name: str) -> None:
         """The host is back, and has forgotten its connections, as after a loss of power."""
         _run("ip", "netns", "exec", self._namespace(name), "ss", "--kill", "--tcp", "--numeric")
-        self._cable("del", name)
+        self._blackhole_host("del", name)
 
-    def _cable(self, what: str, name: str) -> None:
-        for way in ("from", "to"):
-            _ip("-n", self._router, "rule", what, way, self.address(name), "blackhole")
+    def _blackhole_host(self, action: str, name: str) -> None:
+        for direction in ("from", "to"):
+            _ip("-n", self._router, "rule", action, direction, self.address(name), "blackhole")
 
     def slow(self, receiver: str, bytes_per_s: int) -> None:
         """Limit the traffic to `receiver`, from all senders together, to `bytes_per_s`."""
         limit = ("tbf", "rate", f"{8 * bytes_per_s}bit", "burst", "128kb", "latency", "100ms")
-        _run(
-            "tc",
-            "-n",
-            self._router,
-            "qdisc",
-            "add",
-            "dev",
-            f"v{self._numbers[receiver]}",
-            "root",
-            *limit,
-        )
+        interface = f"v{self._subnet_of[receiver]}"
+        _run("tc", "-n", self._router, "qdisc", "add", "dev", interface, "root", *limit)
 
     def heal(self) -> None:
         """Undo every `lose`, `cut` and `cut_off`."""
-        for sender, receiver in self._lost:
-            self._rule("del", sender, receiver)
-        self._lost.clear()
+        for sender, receiver in self._blocked_paths:
+            self._blackhole_path("del", sender, receiver)
+        self._blocked_paths.clear()
 
-    def _rule(self, what: str, sender: str, receiver: str) -> None:
+    def _blackhole_path(self, action: str, sender: str, receiver: str) -> None:
         rule = ("from", self.address(sender), "to", self.address(receiver), "blackhole")
-        _ip("-n", self._router, "rule", what, *rule)
+        _ip("-n", self._router, "rule", action, *rule)
 
     def _namespace(self, name: str) -> str:
         return f"{self._prefix}-{name}"
 
-    def _make(self, namespace: str) -> None:
+    def _make_namespace(self, namespace: str) -> None:
         _ip("netns", "add", namespace)
-        self._made.append(namespace)
+        self._made_namespaces.append(namespace)
         _ip("-n", namespace, "link", "set", "lo", "up")
 
-    def _add(self, namespace: str, number: int) -> None:
+    def _add_host(self, namespace: str, number: int) -> None:
         """Make a host, and connect its `eth0` to the router's interface `v<number>`."""
-        self._make(namespace)
-        _ip(
-            "-n",
-            self._router,
-            "link",
-            "add",
-            f"v{number}",
-            "type",
-            "veth",
-            "peer",
-            "name",
-            "eth0",
-            "netns",
-            namespace,
-        )
+        self._make_namespace(namespace)
+        hosts_end = ("peer", "name", "eth0", "netns", namespace)
+        _ip("-n", self._router, "link", "add", f"v{number}", "type", "veth", *hosts_end)
         _ip("-n", self._router, "addr", "add", f"10.77.{number}.1/30", "dev", f"v{number}")
         _ip("-n", self._router, "link", "set", f"v{number}", "up")
         _ip("-n", namespace, "addr", "add", f"10.77.{number}.2/30", "dev", "eth0")
         _ip("-n", namespace, "link", "set", "eth0", "up")
         _ip("-n", namespace, "route", "add", "default", "via", f"10.77.{number}.1")
 
-    def _remove(self) -> None:
-        while self._made:
-            namespace = self._made.pop()
+    def _remove_namespaces(self) -> None:
+        while self._made_namespaces:
+            namespace = self._made_namespaces.pop()
             subprocess.run(["ip", "netns", "del", namespace], capture_output=True, check=False)
 
 

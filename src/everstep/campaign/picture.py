@@ -1,4 +1,4 @@
-"""Draws a campaign as SVG: loss and progress over time, and the validation loss of the whole run."""
+"""Draws a campaign as SVG: loss and progress over time, and the whole run's validation loss."""
 
 import dataclasses
 import html
@@ -7,7 +7,7 @@ import math
 import statistics
 
 from everstep.campaign.judge.costs import Cost
-from everstep.campaign.judge.verdict import Point, Verdict
+from everstep.campaign.judge.verdict import Point, Retraining, Verdict
 
 # People with the common kinds of colour blindness can tell these apart.
 COLOURS = ("#0072b2", "#e69f00", "#cc79a7")
@@ -33,10 +33,9 @@ class Line:
 
 def picture(verdicts: dict[str, Verdict]) -> str:
     """Return the SVG. `verdicts` has each run's results by name, and Everstep's must come first."""
-    # The rivals are the runs of the other tools, which Everstep is compared with.
-    first, *rivals = verdicts.values()
-    # Everstep's run has more failures than the rivals', and is shown for as long as theirs.
-    end_s = max(verdict.curve[-1].at_s for verdict in rivals or [first])
+    everstep, *baselines = verdicts.values()
+    # Everstep's run has more failures than the baselines', and is shown for as long as theirs.
+    end_s = max(verdict.curve[-1].at_s for verdict in baselines or [everstep])
     losses: list[Line] = []
     progress: list[Line] = []
     for verdict, colour in zip(verdicts.values(), itertools.cycle(COLOURS)):
@@ -49,14 +48,9 @@ def picture(verdicts: dict[str, Verdict]) -> str:
     panels = [("Training loss", "minutes", losses), ("Steps made", "minutes", progress)]
     legend = dict(zip(verdicts, itertools.cycle(COLOURS)))
 
-    # `retraining` has the validation losses of Everstep's run, and of runs without failures.
-    if first.retraining.losses:
-        validated = [float(step) for step in first.retraining.steps]
-        runs = [*first.retraining.undisturbed, first.retraining.losses]
-        *others, own = [list(zip(validated, run, strict=True)) for run in runs]
-        lines = [*(Line(run, GREY, 1.2) for run in others), Line(own, COLOURS[0])]
-        title = f"Validation loss through {len(first.costs)} failures"
-        panels.append((title, "steps", lines))
+    if everstep.retraining.losses:
+        title = f"Validation loss through {len(everstep.costs)} failures"
+        panels.append((title, "steps", _validation_lines(everstep.retraining)))
         legend["without failures"] = GREY
 
     width = PANEL_WIDTH * len(panels)
@@ -71,6 +65,17 @@ def picture(verdicts: dict[str, Verdict]) -> str:
     return "\n".join([*parts, "</svg>\n"])
 
 
+def _validation_lines(retraining: Retraining) -> list[Line]:
+    """Return a thin line for each run without failures, and then the line of Everstep's run."""
+    steps = [float(step) for step in retraining.steps]
+
+    def points(losses: list[float]) -> list[Pair]:
+        return list(zip(steps, losses, strict=True))
+
+    undisturbed = [Line(points(losses), GREY, width=1.2) for losses in retraining.undisturbed]
+    return [*undisturbed, Line(points(retraining.losses), COLOURS[0])]
+
+
 def _smoothed(curve: list[Point]) -> list[Pair]:
     """Return the mean loss of the last steps. When the job goes back, so does this mean."""
     by_step: dict[int, float] = {}
@@ -79,8 +84,9 @@ def _smoothed(curve: list[Point]) -> list[Pair]:
         if point.loss is not None and math.isfinite(point.loss):
             by_step[point.step] = point.loss
             # Early in the run, the mean covers only the last quarter of the steps so far.
-            last = range(point.step - min(SMOOTHED_STEPS, point.step // 4), point.step + 1)
-            mean = statistics.fmean(by_step[step] for step in last if step in by_step)
+            steps_back = min(SMOOTHED_STEPS, point.step // 4)
+            window = range(point.step - steps_back, point.step + 1)
+            mean = statistics.fmean(by_step[step] for step in window if step in by_step)
             points.append((point.at_s / 60, mean))
     return points
 
@@ -88,8 +94,8 @@ def _smoothed(curve: list[Point]) -> list[Pair]:
 def _stairs(points: list[Pair]) -> list[Pair]:
     """Let each value last until the next one, so that a pause is a flat stretch."""
     stairs = points[:1]
-    for (_, y), after in itertools.pairwise(points):
-        stairs += [(after[0], y), after]
+    for (_, y), (next_x, next_y) in itertools.pairwise(points):
+        stairs += [(next_x, y), (next_x, next_y)]
     return stairs
 
 
@@ -109,45 +115,48 @@ def _legend(colours: dict[str, str]) -> list[str]:
 
 
 def _panel(title: str, unit: str, lines: list[Line]) -> list[str]:
-    points = [it for line in lines for it in line.points if math.isfinite(it[1])] or [(0.0, 0.0)]
+    finite = [(x, y) for line in lines for x, y in line.points if math.isfinite(y)]
+    points = finite or [(0.0, 0.0)]
     x_ticks = _ticks(0.0, max(x for x, _ in points))
     y_ticks = _ticks(min(y for _, y in points), max(y for _, y in points))
-    floor = HEIGHT - BOTTOM
+    axis_y = HEIGHT - BOTTOM
 
-    def across(x: float) -> float:
+    def x_pixel(x: float) -> float:
         return round(LEFT + (PANEL_WIDTH - LEFT - RIGHT) * x / x_ticks[-1], 1)
 
-    def down(y: float) -> float:
-        return round(floor - (floor - TOP) * (y - y_ticks[0]) / (y_ticks[-1] - y_ticks[0]), 1)
+    def y_pixel(y: float) -> float:
+        return round(axis_y - (axis_y - TOP) * (y - y_ticks[0]) / (y_ticks[-1] - y_ticks[0]), 1)
 
     parts = [_text(LEFT, TOP - 14, title, 'font-size="13" font-weight="bold"')]
     for y in y_ticks:
-        parts.append(f'<path d="M{LEFT} {down(y)}H{PANEL_WIDTH - RIGHT}" stroke="#e6e8eb"/>')
-        parts.append(_text(LEFT - 6, down(y) + 4, f"{y:g}", 'text-anchor="end"'))
-    parts += [_text(across(x), floor + 17, f"{x:g}", 'text-anchor="middle"') for x in x_ticks]
-    parts.append(_text(across(x_ticks[-1] / 2), floor + 34, unit, 'text-anchor="middle"'))
+        parts.append(f'<path d="M{LEFT} {y_pixel(y)}H{PANEL_WIDTH - RIGHT}" stroke="#e6e8eb"/>')
+        parts.append(_text(LEFT - 6, y_pixel(y) + 4, f"{y:g}", 'text-anchor="end"'))
+    parts += [_text(x_pixel(x), axis_y + 17, f"{x:g}", 'text-anchor="middle"') for x in x_ticks]
+    parts.append(_text(x_pixel(x_ticks[-1] / 2), axis_y + 34, unit, 'text-anchor="middle"'))
     for line in lines:
-        drawn = [(across(x), down(y)) for x, y in line.points if math.isfinite(y)]
+        drawn = [(x_pixel(x), y_pixel(y)) for x, y in line.points if math.isfinite(y)]
         # `groupby` merges consecutive points that were rounded to the same place.
         path = " ".join(f"{x},{y}" for (x, y), _ in itertools.groupby(drawn))
         style = f'fill="none" stroke="{line.colour}" stroke-width="{line.width}"'
         parts.append(f'<polyline points="{path}" {style} stroke-linejoin="round"/>')
         for failure in line.failures:
-            at = across(failure.at_s / 60)
+            at = x_pixel(failure.at_s / 60)
             heights = [y for x, y in drawn if x <= at]
             fill = line.colour if failure.is_total else "white"
-            # The mark is at the height of the last point before the failure, if there is one.
-            parts += [_mark(at, y, line.colour, fill) for y in heights[-1:]]
+            # The mark is at the height of the last point before the failure.
+            if heights:
+                parts.append(_mark(at, heights[-1], line.colour, fill))
     return parts
 
 
 def _ticks(low: float, high: float) -> list[float]:
     """Return about six round numbers that enclose the range."""
-    rough = (high - low) / 6 or 1.0
-    power = 10.0 ** math.floor(math.log10(rough))
-    gap = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= rough)
+    rough_gap = (high - low) / 6 or 1.0
+    power = 10.0 ** math.floor(math.log10(rough_gap))
+    gap = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= rough_gap)
     first = math.floor(low / gap)
-    return [number * gap for number in range(first, max(first + 1, math.ceil(high / gap)) + 1)]
+    last = max(first + 1, math.ceil(high / gap))
+    return [number * gap for number in range(first, last + 1)]
 
 
 def _mark(x: float, y: float, colour: str, fill: str) -> str:

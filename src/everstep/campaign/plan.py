@@ -11,6 +11,7 @@ from everstep.errors import ConfigError
 # Each node has a subnet of its own, and so has each one that replaces another.
 MACHINES_MAX = 250
 PORT = 29400
+NODES_MIN = 3
 
 
 @dataclasses.dataclass(frozen=True)
@@ -55,7 +56,7 @@ class Plan:
         for file in (Path(self.script[0]), self.replay):
             if file is not None and not file.is_file():
                 raise ConfigError(f"there is no file {file}")
-        if self.nodes < 3 or self.nproc_per_node < 1 or self.save_every < 1:
+        if self.nodes < NODES_MIN or self.nproc_per_node < 1 or self.save_every < 1:
             raise ConfigError(
                 "a campaign needs --nodes of 3 or more, so that any may fail, and "
                 "--nproc-per-node and --save-every of 1 or more"
@@ -63,7 +64,7 @@ class Plan:
         for kind in self.kinds:
             if kind not in schedule.KINDS:
                 raise ConfigError(f"--kinds has no {kind!r}; it has {', '.join(schedule.KINDS)}")
-            if kind in schedule.OF_CHECKPOINTS and self.checkpoints is None:
+            if kind in schedule.CHECKPOINT_KINDS and self.checkpoints is None:
                 raise ConfigError(f"{kind!r} needs --checkpoints, the script's folder for them")
         if len(self.machines) > MACHINES_MAX:
             raise ConfigError(f"this needs over {MACHINES_MAX} machines: ask for fewer --failures")
@@ -82,7 +83,7 @@ class Plan:
         possible = [
             kind
             for kind in schedule.KINDS
-            if self.checkpoints is not None or kind not in schedule.OF_CHECKPOINTS
+            if self.checkpoints is not None or kind not in schedule.CHECKPOINT_KINDS
         ]
         kinds = self.kinds or possible
         return schedule.draw(self.seed, self.failures, kinds, self.nodes, self.nproc_per_node)
@@ -99,8 +100,8 @@ class Plan:
         def command(_node: str, nodes: Sequence[str]) -> list[str]:
             run = [sys.executable, "-m", "everstep.cli", "run", *self.run_options]
             size = ["--nnodes", str(self.nodes), "--nproc-per-node", str(self.nproc_per_node)]
-            # With the first name alone, a new machine could not find a job whose first node is gone.
-            meeting = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"{','.join(nodes)}:{PORT}"]
-            return [*run, *size, *meeting, *self.script]
+            # With only the first name, a new machine could not find a job whose first node is gone.
+            rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"{','.join(nodes)}:{PORT}"]
+            return [*run, *size, *rendezvous, *self.script]
 
         return Contender("Everstep", command)

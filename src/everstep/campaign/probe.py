@@ -4,7 +4,7 @@ A `sitecustomize` module loads it into every Python process of the job, so the s
 change. It follows the first torch optimizer that makes a step, and takes the loss from
 `backward()`.
 
-The campaign gives a worker an *order* by writing the file `orders/PID` in the run's folder. Its
+The campaign gives a worker an order by writing the file `orders/PID` in the run's folder. Its
 text is "hang", "raise", "lag SECONDS", or "keep", which has the weights saved after each step.
 """
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 # The weights are saved once in this many steps. judge/replay.py repeats the job's steps in plain
 # PyTorch, and compares its own weights with these.
-KEEP_EVERY = 50
+SAVE_WEIGHTS_EVERY = 50
 SITECUSTOMIZE = """\
 import importlib.machinery, os, sys
 from everstep.campaign import probe
@@ -83,14 +83,14 @@ class Probe:
         self._folder = folder
         self._keeps_weights = keeps_weights
         self._node = socket.gethostname()
-        # The shapes of the parameters of the optimizer that is followed.
-        self._shapes: list[Any] = []
-        # The digests of the weights before and after the latest optimizer step.
-        self._before = ""
-        self._after = ""
+        # The followed optimizer is recognised by the shapes of its parameters.
+        self._followed_shapes: list[Any] = []
+        # The weights before and after the latest optimizer step.
+        self._digest_before = ""
+        self._digest_after = ""
         # What is known of the step at hand.
         self._samples: list[int] = []
-        self._has_pass = False
+        self._has_run_backward = False
         self._loss: Any = None
         self._vote = Vote()
 
@@ -101,8 +101,8 @@ class Probe:
 
         @functools.wraps(backward)
         def watched_backward(tensors: Any, *args: Any, **kwargs: Any) -> Any:
-            self._obey()
-            self._has_pass = True
+            self._obey_order()
+            self._has_run_backward = True
             if isinstance(tensors, torch.Tensor) and tensors.numel() == 1:
                 self._loss = tensors.detach()
             return backward(tensors, *args, **kwargs)
@@ -115,8 +115,8 @@ class Probe:
         decide = engine.Engine.decide
 
         @functools.wraps(decide)
-        def watched_decide(self: Any, objection: str = "", **how: Any) -> Any:
-            result = decide(self, objection, **how)
+        def watched_decide(self: Any, objection: str = "", **options: Any) -> Any:
+            result = decide(self, objection, **options)
             # An objection means that the script skips the update on purpose, as a GradScaler does.
             # That is not recorded as an aborted step.
             if not objection:
@@ -129,7 +129,9 @@ class Probe:
     def note_batch(self, indices: list[int], dataset_size: int) -> None:
         self._samples += indices
         at = time.monotonic()
-        self._write(Batch(at, self._node, os.getpid(), self._after, self._samples, dataset_size))
+        self._write(
+            Batch(at, self._node, os.getpid(), self._digest_after, self._samples, dataset_size)
+        )
 
     def note_vote(self, vote: Vote) -> None:
         self._vote = vote
@@ -139,24 +141,24 @@ class Probe:
                 self._write(Abort(time.monotonic(), self._node, os.getpid()))
 
     def _before_step(self, optimizer: "torch.optim.Optimizer") -> None:
-        if parameters := self._followed(optimizer):
-            self._before = _digest(parameters)
+        if parameters := self._parameters_if_followed(optimizer):
+            self._digest_before = _digest(parameters)
 
     def _after_step(self, optimizer: "torch.optim.Optimizer") -> None:
-        parameters = self._followed(optimizer)
+        parameters = self._parameters_if_followed(optimizer)
         # Ignore a step without a backward pass. torch's checkpoint functions make such a step to
         # create an optimizer's state.
-        if not parameters or not self._has_pass:
+        if not parameters or not self._has_run_backward:
             return
-        self._after = _digest(parameters)
+        self._digest_after = _digest(parameters)
         is_sharded = any(hasattr(it, "to_local") for it in parameters)
         step = Step(
             at=time.monotonic(),
             node=self._node,
             pid=os.getpid(),
             local_rank=int(os.environ.get("LOCAL_RANK", "0")),
-            before=self._before,
-            after=self._after,
+            before=self._digest_before,
+            after=self._digest_after,
             loss=None if self._loss is None else float(self._loss),
             samples=self._samples,
             counts=self._vote.counts,
@@ -166,38 +168,39 @@ class Probe:
         )
         self._write(step)
         # Where the step has no number, its digest lets all workers choose the same steps.
-        is_due = (step.number or int(step.after, 16)) % KEEP_EVERY == 0 or self._order() == "keep"
+        number = step.number or int(step.after, 16)
+        is_due = number % SAVE_WEIGHTS_EVERY == 0 or self._read_order() == "keep"
         if is_due and self._keeps_weights and step.counts and not is_sharded:
-            self._keep(parameters)
+            self._save_weights(parameters)
         self._samples = []
-        self._has_pass = False
+        self._has_run_backward = False
         self._loss = None
 
-    def _followed(self, optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
+    def _parameters_if_followed(self, optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
         """Return the optimizer's parameters if it is the one to follow, and otherwise none."""
         parameters = [it for group in optimizer.param_groups for it in group["params"]]
         shapes = [it.shape for it in parameters]
-        self._shapes = self._shapes or shapes
+        self._followed_shapes = self._followed_shapes or shapes
         # Only the beginning is compared, so the optimizer still matches after `add_param_group`.
-        return parameters if shapes[: len(self._shapes)] == self._shapes else []
+        return parameters if shapes[: len(self._followed_shapes)] == self._followed_shapes else []
 
-    def _keep(self, parameters: "list[torch.Tensor]") -> None:
+    def _save_weights(self, parameters: "list[torch.Tensor]") -> None:
         """Write the weights, unless another worker does."""
         import torch
 
-        file = self._folder / "weights" / self._after
+        file = self._folder / "weights" / self._digest_after
         unfinished = file.with_suffix(".unfinished")
         if file.exists():
             return
         with contextlib.suppress(FileExistsError), unfinished.open("xb") as stream:
             for parameter in parameters:
-                values = bytearray(4 * parameter.numel())
+                values = bytearray(torch.float32.itemsize * parameter.numel())
                 torch.frombuffer(values, dtype=torch.float32).copy_(parameter.detach().flatten())
                 stream.write(values)
             stream.flush()
             unfinished.rename(file)
 
-    def _order(self) -> str:
+    def _read_order(self) -> str:
         try:
             return self._order_file.read_text()
         except FileNotFoundError:
@@ -207,8 +210,8 @@ class Probe:
     def _order_file(self) -> Path:
         return self._folder / "orders" / str(os.getpid())
 
-    def _obey(self) -> None:
-        match self._order().split():
+    def _obey_order(self) -> None:
+        match self._read_order().split():
             case ["hang"]:
                 self._order_file.unlink()
                 threading.Event().wait()
@@ -227,12 +230,12 @@ def _digest(parameters: "list[torch.Tensor]") -> str:
     """Return a digest that any flipped bit changes. It sums each tensor's bits on its device."""
     import torch
 
-    integers = {1: torch.int8, 2: torch.int16, 4: torch.int32}
+    integer_by_size = {1: torch.int8, 2: torch.int16, 4: torch.int32}
     sums = []
     for parameter in parameters:
         # Of a DTensor, take this rank's shard.
         local = getattr(parameter, "to_local", parameter.detach)().detach()
-        bits = local.flatten().view(integers.get(local.element_size(), torch.int64))
+        bits = local.flatten().view(integer_by_size.get(local.element_size(), torch.int64))
         sums.append(int(bits.sum(dtype=bits.dtype)))
     return xxhash.xxh3_64_hexdigest(repr(sums).encode())
 
@@ -243,17 +246,17 @@ class _AfterImport(importlib.abc.MetaPathFinder):
     def __init__(self, name: str, function: Callable[[Any], None]) -> None:
         self._name = name
         self._function = function
-        self._is_looking = False
+        self._is_in_find_spec = False
 
     def find_spec(self, name: str, *_: Any, **__: Any) -> importlib.machinery.ModuleSpec | None:
-        if name != self._name or self._is_looking:
+        if name != self._name or self._is_in_find_spec:
             return None
         # `importlib.util.find_spec` asks this finder too, so the flag prevents a recursion.
-        self._is_looking = True
+        self._is_in_find_spec = True
         try:
             spec = importlib.util.find_spec(name)
         finally:
-            self._is_looking = False
+            self._is_in_find_spec = False
         if spec is None or spec.loader is None:
             return None
         execute = spec.loader.exec_module

@@ -1,4 +1,4 @@
-"""Judges all runs of a campaign as far as they have come, and writes the results into its folder."""
+"""Judges all runs of a campaign as far as they have come, and writes the results to its folder."""
 
 from pathlib import Path
 
@@ -12,15 +12,14 @@ from everstep.campaign.table import tables
 
 class Results:
     def __init__(self, plan: Plan) -> None:
-        # A *contender* is a launcher with its script that the campaign puts through the failures.
-        # Both dicts have the contenders' names as keys, with Everstep first. A `Retraining` holds
-        # the results of replaying a run and of training without failures, for comparison.
+        # The keys are the names of the launchers under test, with Everstep first. A `Retraining`
+        # holds the results of replaying a run and of training without failures, for comparison.
         self.retrainings: dict[str, Retraining] = {}
         self.verdicts: dict[str, Verdict] = {}
         self._plan = plan
 
     def folder_of(self, name: str) -> Path:
-        """Return the folder for a contender's run, which is judged from now on."""
+        """Return the folder for a launcher's run, which is judged from now on."""
         self.retrainings.setdefault(name, Retraining())
         # The folder is named after the first word, such as "torchft" for "torchft 0.2.0".
         return self._plan.results.resolve() / name.split()[0].lower()
@@ -35,12 +34,12 @@ class Results:
             return ""
         text = tables(verdicts)
         everything = {"plan": self._plan, "runs": verdicts}
-        self._replace("results.json", msgspec.json.encode(everything, enc_hook=str))
-        self._replace("results.md", text.encode())
-        self._replace("results.svg", picture(verdicts).encode())
+        self._write_atomically("results.json", msgspec.json.encode(everything, enc_hook=str))
+        self._write_atomically("results.md", text.encode())
+        self._write_atomically("results.svg", picture(verdicts).encode())
         return text
 
-    def _replace(self, name: str, content: bytes) -> None:
+    def _write_atomically(self, name: str, content: bytes) -> None:
         draft = self._plan.results / f".{name}"
         draft.write_bytes(content)
         draft.replace(self._plan.results / name)

@@ -17,11 +17,13 @@ KINDS = {
     "everything": "all nodes at once",
 }
 # These kinds need to know where the script keeps its checkpoints.
-OF_CHECKPOINTS = ("storage", "damage")
+CHECKPOINT_KINDS = ("storage", "damage")
 # The range of the number of steps between two failures. In a process's first ten steps, a hang may
 # be detected only after minutes. So all workers make more than ten steps before the next failure.
-CALM_STEPS = (12, 20)
-OUTAGE_S = (3.0, 6.0)
+CALM_STEPS_MIN = 12
+CALM_STEPS_MAX = 20
+OUTAGE_MIN_S = 3.0
+OUTAGE_MAX_S = 6.0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,8 +39,8 @@ class Planned:
     local_rank: int
     # How long a node or the network is away.
     outage_s: float
-    # Only the kind "storage" uses this. If set, the disk refuses writes instead of being full.
-    is_variant: bool
+    # Only the kind "storage" uses this. If it is False, the disk is full instead.
+    disk_is_read_only: bool
 
 
 def draw(seed: int, count: int, kinds: Sequence[str], nodes: int, ranks: int) -> list[Planned]:
@@ -52,11 +54,11 @@ def draw(seed: int, count: int, kinds: Sequence[str], nodes: int, ranks: int) ->
         planned += [
             Planned(
                 kind=kind,
-                after_steps=rng.uniform(*CALM_STEPS),
+                after_steps=rng.uniform(CALM_STEPS_MIN, CALM_STEPS_MAX),
                 node=0 if kind == "first-node" else rng.randrange(nodes),
                 local_rank=rng.randrange(ranks),
-                outage_s=rng.uniform(*OUTAGE_S),
-                is_variant=rng.random() < 0.5,
+                outage_s=rng.uniform(OUTAGE_MIN_S, OUTAGE_MAX_S),
+                disk_is_read_only=rng.random() < 0.5,
             )
             for kind in rng.sample(kinds, len(kinds))
         ]

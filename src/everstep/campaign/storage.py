@@ -8,18 +8,24 @@ import contextlib
 import shutil
 import subprocess
 from pathlib import Path
+from typing import NamedTuple
 
 DAMAGED_BYTES = 4096
 USUAL_SIZE = "size=50%"
 
 
+class FileStatus(NamedTuple):
+    size: int
+    written_at: float
+
+
 class Storage:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._was_there = True
+        self._existed_before = True
 
     def __enter__(self) -> "Storage":
-        self._was_there = self._folder.exists()
+        self._existed_before = self._folder.exists()
         self._folder.mkdir(parents=True, exist_ok=True)
         command = ["mount", "-t", "tmpfs", "-o", USUAL_SIZE, "checkpoints", str(self._folder)]
         subprocess.run(command, check=True)
@@ -27,7 +33,7 @@ class Storage:
 
     def __exit__(self, *_: object) -> None:
         subprocess.run(["umount", "--lazy", str(self._folder)], check=True)
-        if not self._was_there:
+        if not self._existed_before:
             self._folder.rmdir()
 
     def fill(self) -> bool:
@@ -42,39 +48,36 @@ class Storage:
     def repair(self) -> bool:
         return self._remount(f"rw,{USUAL_SIZE}")
 
-    def files(self) -> dict[Path, tuple[int, float]]:
-        """Return the size of each large file, and when it was last written.
-
-        A file is *large* if it has more than half the size of the largest one.
-        """
+    def large_files(self) -> dict[Path, FileStatus]:
+        """Return the files that have more than half the size of the largest one."""
         found = {}
         # The job deletes old checkpoints meanwhile.
         with contextlib.suppress(FileNotFoundError):
             for file in self._folder.rglob("*"):
                 if file.is_file():
-                    status = file.stat()
-                    found[file] = status.st_size, status.st_mtime
-        largest = max((size for size, _ in found.values()), default=0)
-        return {file: it for file, it in found.items() if it[0] > largest / 2}
+                    stat = file.stat()
+                    found[file] = FileStatus(stat.st_size, stat.st_mtime)
+        largest = max((status.size for status in found.values()), default=0)
+        return {file: status for file, status in found.items() if status.size > largest / 2}
 
     def count_saves(self, *, since: float = 0.0) -> int:
         """Count the checkpoints, whole or not. Each is a large file, or a folder that has some."""
-        files = [file for file, (_, written) in self.files().items() if written > since]
+        files = [file for file, status in self.large_files().items() if status.written_at > since]
         return len({file if file.parent == self._folder else file.parent for file in files})
 
     def last_written(self) -> float:
-        return max((written for _, written in self.files().values()), default=0.0)
+        return max((status.written_at for status in self.large_files().values()), default=0.0)
 
     def damage(self) -> None:
         """Flip a bit in each byte of a block of the newest large file, if there is one."""
-        files = self.files()
+        files = self.large_files()
         if not files:
             return
-        newest = max(files, key=lambda file: files[file][1])
+        newest = max(files, key=lambda file: files[file].written_at)
         with newest.open("r+b") as stream:
             # A checkpoint with Adam's state has the weights in its first third. Aim at the middle
             # of that third.
-            offset = stream.seek(files[newest][0] // 6)
+            offset = stream.seek(files[newest].size // 6)
             block = stream.read(DAMAGED_BYTES)
             stream.seek(offset)
             stream.write(bytes(byte ^ 1 for byte in block))

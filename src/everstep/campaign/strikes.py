@@ -1,7 +1,7 @@
 """Causes each kind of failure that `everstep campaign` puts a job through.
 
 The method for a kind returns when the cause is gone, so that the job may recover. A worker is made
-to hang, raise or lag by an *order*: a file that probe.py reads inside the worker's process.
+to hang, raise or lag by an order: a file that probe.py reads inside the worker's process.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from everstep.campaign.storage import Storage
 LAG_STEPS = 2
 SLOW_STEPS = 4
 # A job is expected to have saved twice after this many intervals between saves.
-INTERVALS_MAX = 10
+SAVE_INTERVALS_MAX = 10
 # A checkpoint counts as complete when its files have not changed for this many steps.
 QUIET_STEPS = 2
 
@@ -29,28 +29,29 @@ class Strikes:
         self._job = job
         self._storage = storage
         # Files that were written up to this time may be damaged or incomplete.
-        self._harmed_at = 0.0
+        self._suspect_until = 0.0
 
     def strike(self, planned: Planned) -> Failure:
         """Wait for the failure's time, make it, and wait until all workers train again."""
         job = self._job
         node = job.nodes[planned.node]
-        self._with_patience(lambda: self._wait_for(planned), f"before {planned.kind}")
+        self._wait_or_restart(lambda: self._wait_until_due(planned), f"before {planned.kind}")
 
-        def make_and_outlast() -> None:
+        def fail_and_await_recovery() -> None:
             self._method_of(planned.kind)(planned, node)
-            job.until_whole()
+            job.until_all_train()
 
         is_total = planned.kind in ("damage", "everything")
-        place = "" if is_total or planned.kind == "storage" else node
+        hits_one_node = not is_total and planned.kind != "storage"
+        victim = node if hits_one_node else ""
         has_checkpoint = self._should_have_checkpoint()
         at = time.monotonic()
         try:
-            self._with_patience(make_and_outlast, f"after {planned.kind}")
+            self._wait_or_restart(fail_and_await_recovery, f"after {planned.kind}")
         finally:
             # Without its record, the judge would blame an interrupted failure on the one before.
-            failure = Failure(planned.kind, place, at, time.monotonic(), is_total, has_checkpoint)
-            job.note(failure)
+            failure = Failure(planned.kind, victim, at, time.monotonic(), is_total, has_checkpoint)
+            job.record(failure)
         return failure
 
     def _should_have_checkpoint(self) -> bool:
@@ -58,43 +59,44 @@ class Strikes:
         if plan.checkpoints is None:
             return False
         # Of two checkpoints, one at least is complete.
-        return self._storage.count_saves() >= 2 or self._job.steps > INTERVALS_MAX * plan.save_every
+        if self._storage.count_saves() >= 2:
+            return True
+        return self._job.steps_seen > SAVE_INTERVALS_MAX * plan.save_every
 
-    def _with_patience(self, wait: Callable[[], None], when: str) -> None:
-        """If the wait is in vain, note that, repair everything, and start all nodes again."""
+    def _wait_or_restart(self, wait: Callable[[], None], when: str) -> None:
+        """Call `wait`. If it stalls, record that, repair everything, and start all nodes again."""
         job = self._job
         try:
             wait()
         except Stalled as stalled:
-            job.note(Trouble(time.monotonic(), f"{when}: {stalled}"))
+            job.record(Trouble(time.monotonic(), f"{when}: {stalled}"))
             job.machines.network.heal()
             job.restore_power()
             if job.plan.checkpoints is not None:
                 self._storage.repair()
             job.start(*job.nodes)
-            job.until_whole()
+            job.until_all_train()
 
-    def _wait_for(self, planned: Planned) -> None:
+    def _wait_until_due(self, planned: Planned) -> None:
         job = self._job
-        # The fractional part of `after_steps` is the moment within a step.
-        steps, moment = divmod(planned.after_steps, 1)
+        steps, fraction_of_step = divmod(planned.after_steps, 1)
         job.until_steps(int(steps))
         if planned.kind == "damage":
             self._wait_for_checkpoints()
-        # A job may have lost a worker without our doing, and then has no victim to offer.
-        job.until_whole()
-        job.note_usage()
-        job.pause(moment * job.step_s)
+        # The job may have lost a worker by itself, and the victim has to be alive.
+        job.until_all_train()
+        job.record_usage()
+        job.pause(fraction_of_step * job.step_s)
 
     def _wait_for_checkpoints(self) -> None:
         """Wait until the newest checkpoint is complete, and there is an intact one before it."""
         job = self._job
-        last_step = job.steps + INTERVALS_MAX * job.plan.save_every
-        while job.steps < last_step:
-            files = self._storage.files()
+        last_step = job.steps_seen + SAVE_INTERVALS_MAX * job.plan.save_every
+        while job.steps_seen < last_step:
+            files = self._storage.large_files()
             job.until_steps(QUIET_STEPS)
-            is_quiet = files == self._storage.files()
-            if is_quiet and self._storage.count_saves(since=self._harmed_at) >= 2:
+            is_quiet = files == self._storage.large_files()
+            if is_quiet and self._storage.count_saves(since=self._suspect_until) >= 2:
                 return
 
     def _method_of(self, kind: str) -> Callable[[Planned, str], None]:
@@ -114,13 +116,13 @@ class Strikes:
     # ---- workers
 
     def _kill_process(self, planned: Planned, node: str) -> None:
-        _kill(self._job.worker(node, planned.local_rank))
+        _kill(self._job.worker_pid(node, planned.local_rank))
 
     def _raise(self, planned: Planned, node: str) -> None:
-        self._until_obeyed(self._job.worker(node, planned.local_rank), "raise")
+        self._until_obeyed(self._job.worker_pid(node, planned.local_rank), "raise")
 
     def _hang(self, planned: Planned, node: str) -> None:
-        pid = self._job.worker(node, planned.local_rank)
+        pid = self._job.worker_pid(node, planned.local_rank)
         self._until_obeyed(pid, "hang")
         # The contender is the launcher under test. For some, the campaign acts as the watchdog.
         if self._job.contender.watchdog_s is not None:
@@ -129,12 +131,13 @@ class Strikes:
 
     def _until_obeyed(self, pid: int, text: str) -> None:
         # The worker deletes the order's file when it obeys, which it does in `backward()`.
-        order = self._job.order(pid, text)
+        order = self._job.send_order(pid, text)
         self._job.until(lambda: not order.exists(), "the worker called backward()")
 
     def _slow_down(self, planned: Planned, node: str) -> None:
         job = self._job
-        order = job.order(job.worker(node, planned.local_rank), f"lag {LAG_STEPS * job.step_s}")
+        pid = job.worker_pid(node, planned.local_rank)
+        order = job.send_order(pid, f"lag {LAG_STEPS * job.step_s}")
         job.until_steps(SLOW_STEPS)
         order.unlink()
 
@@ -167,20 +170,21 @@ class Strikes:
     def _break_storage(self, planned: Planned, _node: str) -> None:
         """The disk is full, or refuses to write, for so long that a save meets it."""
         job = self._job
-        harm = self._storage.refuse_writes if planned.is_variant else self._storage.fill
-        # `harm` returns False if a write gets in its way, and `until` then calls it again.
-        job.until(harm, "no checkpoint was being written")
+        storage = self._storage
+        break_disk = storage.refuse_writes if planned.disk_is_read_only else storage.fill
+        # `break_disk` returns False if a write gets in its way, and `until` then calls it again.
+        job.until(break_disk, "no checkpoint was being written")
         job.until_steps(job.plan.save_every + QUIET_STEPS)
         # A save may be tried again for some seconds.
         job.pause(planned.outage_s)
-        job.until(self._storage.repair, "the disk was repaired")
-        self._harmed_at = self._storage.last_written()
+        job.until(storage.repair, "the disk was repaired")
+        self._suspect_until = storage.last_written()
 
     def _damage_checkpoint(self, _planned: Planned, _node: str) -> None:
         """Only a job that reads a checkpoint can notice damage, so all nodes lose power too."""
         self._job.cut_power(*self._job.nodes)
         self._storage.damage()
-        self._harmed_at = self._storage.last_written()
+        self._suspect_until = self._storage.last_written()
         self._job.restore_power()
 
 

@@ -47,12 +47,13 @@ def _side_by_side(verdicts: dict[str, Verdict]) -> str:
         partial = [cost for cost in costs if not cost.is_total]
         broken = [it.claim for it in verdict.findings if it.holds is False]
         wrong = [text for claim, text in WRONG_RESULTS.items() if claim in broken]
+        partial_label = f"Steps lost or aborted in the {len(partial)} that leave a node alive"
         column = {
             "Goodput": _goodput(costs),
             "A usual step": f"{verdict.usual_step_s:.2f} s",
-            f"Steps lost or aborted in the {len(partial)} that leave a node alive": _steps(partial),
+            partial_label: _wasted_steps(partial),
             "The median pause in those": _median_s([cost.pause_s for cost in partial]),
-            f"Steps lost in the {len(total)} that take all nodes": _steps(total),
+            f"Steps lost in the {len(total)} that take all nodes": _wasted_steps(total),
             "Wrong results": ", ".join(wrong) or "none found",
         }
         columns.append(column)
@@ -63,15 +64,15 @@ def _side_by_side(verdicts: dict[str, Verdict]) -> str:
 def _by_cause(costs: list[Cost]) -> str:
     rows = []
     for kind, cause in KINDS.items():
-        if own := [cost for cost in costs if cost.kind == kind]:
+        if of_kind := [cost for cost in costs if cost.kind == kind]:
             row = (
                 cause,
-                str(len(own)),
-                str(sum(cost.steps_lost for cost in own)),
-                str(sum(cost.steps_aborted for cost in own)),
-                _median_s([cost.pause_s for cost in own]),
-                _median_s([cost.whole_s for cost in own]),
-                f"{round(sum(cost.time_lost_s for cost in own))} s",
+                str(len(of_kind)),
+                str(sum(cost.steps_lost for cost in of_kind)),
+                str(sum(cost.steps_aborted for cost in of_kind)),
+                _median_s([cost.pause_s for cost in of_kind]),
+                _median_s([cost.whole_s for cost in of_kind]),
+                f"{round(sum(cost.time_lost_s for cost in of_kind))} s",
             )
             rows.append(row)
     head = ("failure", "times", "steps lost", "aborted", "pause", "all are back", "time lost")
@@ -85,7 +86,7 @@ def _goodput(costs: list[Cost]) -> str:
     return f"{100 * (1 - lost_s / seconds):.0f} %" if seconds else "unknown"
 
 
-def _steps(costs: list[Cost]) -> str:
+def _wasted_steps(costs: list[Cost]) -> str:
     return str(sum(cost.steps_lost + cost.steps_aborted for cost in costs))
 
 

@@ -3,9 +3,8 @@
 A failure's *window* lasts until the next one begins. The time that it has cost is the window's
 length, less the time in which an undisturbed job would have done the work that the window has kept.
 
-A `Commit` is one step of the job. Its `work` counts the batches of all workers that the weights
-have learned from so far. `history.heads` lists, in order of time, each commit that was once the
-job's newest. That includes those which a fall back to a checkpoint has undone.
+A `Commit` is one step of the job. `history.heads` lists, in order of time, each commit that was
+once the job's newest. That includes those which a fall back to a checkpoint has undone.
 """
 
 import collections
@@ -41,12 +40,16 @@ class Cost:
 
 def usual_step_s(history: History, failures: list[Failure]) -> float:
     """Return the median time of a step outside the failures."""
-    calm = [
+
+    def overlaps_failure(start: float, end: float) -> bool:
+        return any(failure.at < end and start < failure.whole_at for failure in failures)
+
+    durations = [
         after.at - before.at
         for before, after in itertools.pairwise(history.heads)
-        if not any(it.at < after.at and before.at < it.whole_at for it in failures)
+        if not overlaps_failure(before.at, after.at)
     ]
-    return statistics.median(calm) if calm else 0.0
+    return statistics.median(durations) if durations else 0.0
 
 
 def usual_contributors(history: History) -> int:
@@ -54,20 +57,23 @@ def usual_contributors(history: History) -> int:
 
 
 def costs_of(history: History, records: Records) -> list[Cost]:
-    # The time that an undisturbed job needs for one unit of work, which is one worker's batch.
+    # The time that an undisturbed job needs for one worker's batch.
     batch_s = usual_step_s(history, records.failures) / usual_contributors(history)
-    begins = [failure.at for failure in records.failures]
+    window_ends = [*(following.at for following in records.failures[1:]), math.inf]
     costs = []
-    for failure, end in zip(records.failures, [*begins[1:], math.inf], strict=False):
+    for failure, end in zip(records.failures, window_ends, strict=False):
         # A window runs from commit to commit, so that the windows add up to the whole run. It
         # begins with the last commit before the failure, if there is one.
-        before = [commit for commit in history.heads if commit.at <= failure.at][-1:]
-        window = before + [commit for commit in history.heads if failure.at < commit.at <= end]
+        before = [commit for commit in history.heads if commit.at <= failure.at]
+        after = [commit for commit in history.heads if failure.at < commit.at <= end]
+        window = before[-1:] + after
         if not window:
             continue
         first = window[0]
         last = window[-1]
-        aborts = collections.Counter(
+        window_s = last.at - first.at
+        useful_s = (last.total_batches - first.total_batches) * batch_s
+        aborts_by_worker = collections.Counter(
             (abort.node, abort.pid)
             for abort in records.aborts
             if failure.at < abort.at <= end and abort.node != failure.node
@@ -78,12 +84,12 @@ def costs_of(history: History, records: Records) -> list[Cost]:
             is_total=failure.is_total,
             step=first.number,
             at_s=failure.at - history.heads[0].at,
-            window_s=last.at - first.at,
+            window_s=window_s,
             steps_lost=steps_lost(window),
-            steps_aborted=max(aborts.values(), default=0),
+            steps_aborted=max(aborts_by_worker.values(), default=0),
             pause_s=_longest_pause_s(window),
             whole_s=failure.whole_at - failure.at,
-            time_lost_s=last.at - first.at - (last.work - first.work) * batch_s,
+            time_lost_s=window_s - useful_s,
         )
         costs.append(cost)
     return costs

@@ -3,7 +3,7 @@
 Workers that step to the same weights have made one *commit*. Its *parent* is the commit that made
 the weights which they began with. So the commits form a tree:
 
-    1 - 2 - 3 - 4           all workers died after step 4, so steps 3 and 4 are *lost*
+    1 - 2 - 3 - 4           all workers died after step 4, so steps 3 and 4 are lost
          \\
           3 - 4 - 5 - 6     the *line*, which leads to the last weights
                \\
@@ -28,8 +28,8 @@ class Commit:
     children: list["Commit"] = dataclasses.field(default_factory=list)
     # The commit's depth in the tree. In contrast, `Step.number` is the script's own count.
     number: int = 1
-    # The number of workers' batches that the weights have learned from, including this step's.
-    work: int = 0
+    # The batches of all workers that the weights have learned from, including this step's.
+    total_batches: int = 0
     # All its workers have just started, or have gone back to older weights.
     is_resumed: bool = False
     # It has resumed from weights that no commit has made.
@@ -49,7 +49,7 @@ class Commit:
         """How many workers gave gradients, including any that died before recording the step."""
         return max(len(self.steps), *(step.contributors for step in self.steps))
 
-    def lineage(self) -> Iterator["Commit"]:
+    def ancestry(self) -> Iterator["Commit"]:
         """Yield this commit, its parent, and so on back to the first."""
         commit: Commit | None = self
         while commit is not None:
@@ -65,24 +65,28 @@ class History:
 
     @property
     def line(self) -> list[Commit]:
-        return list(self.heads[-1].lineage())[::-1] if self.heads else []
+        """The commits that lead to the last weights, oldest first."""
+        return list(self.heads[-1].ancestry())[::-1] if self.heads else []
 
 
 def history_of(steps: list[Step]) -> History:
     """Return the history of these steps. If the model is sharded, all must be of the same shard."""
-    commits, previous = _gather(steps)
-    _link(commits, previous)
-    history = History([], [])
+    commits, previous = _group_into_commits(steps)
+    _link_parents(commits, previous)
+    history = History(heads=[], strays=[])
     for commit in commits:
         head = history.heads[-1] if history.heads else None
-        (history.heads if _leads_on(head, commit) else history.strays).append(commit)
+        if _is_new_head(head, commit):
+            history.heads.append(commit)
+        else:
+            history.strays.append(commit)
     return history
 
 
-def _gather(steps: list[Step]) -> tuple[list[Commit], dict[int, Step]]:
+def _group_into_commits(steps: list[Step]) -> tuple[list[Commit], dict[int, Step]]:
     """Group the steps into commits. Also return each step's predecessor in its process, by id."""
     commits: list[Commit] = []
-    newest: dict[str, Commit] = {}
+    newest_by_weights: dict[str, Commit] = {}
     last_of_process: dict[tuple[str, int], Step] = {}
     previous: dict[int, Step] = {}
     for step in steps:
@@ -93,58 +97,59 @@ def _gather(steps: list[Step]) -> tuple[list[Commit], dict[int, Step]]:
         # A step does not count while its worker only follows the others, to catch up with them.
         if not step.counts:
             continue
-        commit = newest.get(step.after)
-        # A job that has gone back may come to the very same weights again. That is a new commit if
-        # this is a process's first step and later commits exist, or if the old commit already has
-        # a step from the same node and local rank.
-        is_past = commit is not None and commit not in commits[-1:] and id(step) not in previous
-        if commit is None or is_past or _has_place_of(commit, step):
-            commit = newest[step.after] = Commit([])
+        commit = newest_by_weights.get(step.after)
+        is_first_of_process = id(step) not in previous
+        # A job that has gone back may come to the very same weights again. That is a new commit.
+        is_repetition = commit is not None and (
+            (is_first_of_process and commit is not commits[-1]) or _has_same_worker(commit, step)
+        )
+        if commit is None or is_repetition:
+            commit = newest_by_weights[step.after] = Commit(steps=[])
             commits.append(commit)
         commit.steps.append(step)
     return commits, previous
 
 
-def _has_place_of(commit: Commit, step: Step) -> bool:
+def _has_same_worker(commit: Commit, step: Step) -> bool:
     return any((it.node, it.local_rank) == (step.node, step.local_rank) for it in commit.steps)
 
 
-def _link(commits: list[Commit], previous: dict[int, Step]) -> None:
+def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
     """Find each commit's parent."""
-    maker_of: dict[str, Commit] = {}
+    commit_by_weights: dict[str, Commit] = {}
     # Some scripts change the weights between two steps, for example to clip them.
     edits_weights = False
     for index, commit in enumerate(commits):
         first = commit.steps[0]
-        earlier = [previous[id(step)] for step in commit.steps if id(step) in previous]
-        # These are the commits that this commit's workers made in their previous steps.
-        own = [maker_of[step.after] for step in earlier if step.counts]
-        commit.is_resumed = all(step.after != first.before for step in earlier)
-        if first.before in maker_of:
-            commit.parent = maker_of[first.before]
-        elif own:
+        # What this commit's workers did last.
+        previous_steps = [previous[id(step)] for step in commit.steps if id(step) in previous]
+        previous_commits = [commit_by_weights[step.after] for step in previous_steps if step.counts]
+        commit.is_resumed = all(step.after != first.before for step in previous_steps)
+        if first.before in commit_by_weights:
+            commit.parent = commit_by_weights[first.before]
+        elif previous_commits:
             # No commit has made the starting weights, so they were changed between two steps. If
             # that holds for all contributors, assume that the script itself changes them.
-            commit.parent = own[0]
+            commit.parent = previous_commits[0]
             commit.is_resumed = False
-            edits_weights |= len(own) == commit.contributors
+            edits_weights |= len(previous_commits) == commit.contributors
         elif index > 0 and first.number is not None:
             # The starting weights are unknown, and no worker has a previous commit. Fall back on
             # the script's step numbers, and take the newest commit with a lower one.
-            older = commits[index - 1].lineage()
-            before = (it for it in older if (it.steps[0].number or 0) < first.number)
-            commit.parent = next(before, None)
+            older = commits[index - 1].ancestry()
+            lower_numbered = (it for it in older if (it.steps[0].number or 0) < first.number)
+            commit.parent = next(lower_numbered, None)
             commit.is_from_nowhere = commit.parent is not None and not edits_weights
 
-        commit.work = commit.contributors
+        commit.total_batches = commit.contributors
         if commit.parent is not None:
             commit.parent.children.append(commit)
             commit.number = commit.parent.number + 1
-            commit.work += commit.parent.work
-        maker_of[commit.weights] = commit
+            commit.total_batches += commit.parent.total_batches
+        commit_by_weights[commit.weights] = commit
 
 
-def _leads_on(head: Commit | None, commit: Commit) -> bool:
+def _is_new_head(head: Commit | None, commit: Commit) -> bool:
     """Return whether the job goes on with this commit. Otherwise it is a stray."""
     if head is None:
         return True
@@ -161,18 +166,19 @@ def batches_of(line: list[Commit], records: Records) -> list[list[list[int]]]:
     A worker may die after its gradients have reached the others. Its batch then counts, although it
     has written down no step. That is the last batch which it drew for these weights.
     """
-    drawn: dict[str, list[Batch]] = {}
+    drawn_by_weights: dict[str, list[Batch]] = {}
     for batch in records.batches:
-        drawn.setdefault(batch.weights, []).append(batch)
+        drawn_by_weights.setdefault(batch.weights, []).append(batch)
     found = []
     for commit in line:
         batches = [step.samples for step in commit.steps if step.samples]
-        unseen = commit.contributors - len(commit.steps)
-        if unseen:
+        unrecorded = commit.contributors - len(commit.steps)
+        if unrecorded:
             # A worker that has just started has no digest of its weights yet.
-            candidates = drawn.get("" if commit.is_resumed else commit.steps[0].before, [])
-            in_time = candidates[: bisect.bisect([it.at for it in candidates], commit.at)]
-            batches += _last_of_others(commit, in_time, unseen)
+            weights = "" if commit.is_resumed else commit.steps[0].before
+            candidates = drawn_by_weights.get(weights, [])
+            count_before_commit = bisect.bisect([batch.at for batch in candidates], commit.at)
+            batches += _last_of_others(commit, candidates[:count_before_commit], unrecorded)
         found.append(batches)
     return found
 

@@ -62,6 +62,7 @@ class Failure(msgspec.Struct, tag=True):
     kind: str
     node: str
     at: float
+    # When all workers trained together again.
     whole_at: float
     # The job may fall back to a checkpoint, since no copy of the weights has survived.
     is_total: bool = False
@@ -109,7 +110,8 @@ def line_of(record: WorkerRecord | Event) -> bytes:
 def parse(text: bytes) -> list[WorkerRecord | Event]:
     """Return the records of all complete lines. A kill may have cut the last one short."""
     decoder = msgspec.json.Decoder(WorkerRecord | Event)
-    return [decoder.decode(line) for line in text.split(b"\n")[:-1]]
+    *lines, _unfinished = text.split(b"\n")
+    return [decoder.decode(line) for line in lines]
 
 
 def read(folder: Path) -> Records:

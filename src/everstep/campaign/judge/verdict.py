@@ -18,6 +18,8 @@ from .records import read
 UNDISTURBED_RUNS = 3
 # A curve of the validation loss has about this many points.
 VALIDATIONS = 12
+# The undisturbed runs shuffle their samples with consecutive seeds, from this one on.
+FIRST_SEED = 1000
 
 
 @dataclasses.dataclass
@@ -68,9 +70,10 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
     history = parts[0]
     costs = costs_of(history, records)
     dataset_size = records.batches[0].dataset_size if records.batches else 0
-    # `line` has the commits that lead to the final weights. The batches of a sharded model are not
-    # checked, since the history is that of the first part, whose workers do not see all samples.
-    batches = batches_of(history.line, records) if len(parts) == 1 else []
+    # The batches of a sharded model are not checked, since the history is that of the first part,
+    # whose workers do not see all samples.
+    is_sharded = len(parts) > 1
+    batches = [] if is_sharded else batches_of(history.line, records)
     findings = [
         checks.recovers(records),
         checks.keeps_steps(history, records, costs),
@@ -87,7 +90,8 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
         losses = [step.loss for step in commit.steps if step.loss is not None]
         at_s = round(commit.at - history.heads[0].at, 3)
         loss = round(statistics.fmean(losses), 4) if losses else None
-        curve.append(Point(at_s, commit.number, round(commit.work / workers, 2), loss))
+        full_steps = round(commit.total_batches / workers, 2)
+        curve.append(Point(at_s, commit.number, full_steps, loss))
     return Verdict(findings, usual_step_s(history, records.failures), costs, retraining, curve)
 
 
@@ -100,20 +104,24 @@ def retrain(
     records = read(folder)
     line = history_of([step for step in records.steps if step.part == 0]).line
     files = {commit.number: folder / "weights" / commit.weights for commit in line}
-    kept = {number: file for number, file in files.items() if file.exists()}
-    if not kept or not records.batches:
+    weight_files = {number: file for number, file in files.items() if file.exists()}
+    if not weight_files or not records.batches:
         return Retraining()
-    batches = batches_of(line, records)[: max(kept)]
-    # Take every n-th step whose weights were kept. Counting from the end includes the last one.
-    validated = sorted(kept)[:: -max(1, len(kept) // VALIDATIONS)][::-1] if runs else []
+    batches = batches_of(line, records)[: max(weight_files)]
+    validation_steps = _spread_out(sorted(weight_files)) if runs else []
     sizes = [[len(batch) for batch in of_step] for of_step in batches]
 
-    replayed = pool.submit(replay, recipe, batches, kept, validated)
+    replayed = pool.submit(replay, recipe, batches, weight_files, validation_steps)
     dataset_size = records.batches[0].dataset_size
-    # `1000 + run` is the seed for the order of the samples.
     others = [
-        pool.submit(undisturbed, recipe, 1000 + run, dataset_size, sizes, validated)
+        pool.submit(undisturbed, recipe, FIRST_SEED + run, dataset_size, sizes, validation_steps)
         for run in range(runs)
     ]
     errors, losses = replayed.result()
-    return Retraining(errors, validated, losses, [other.result() for other in others])
+    return Retraining(errors, validation_steps, losses, [other.result() for other in others])
+
+
+def _spread_out(steps: list[int]) -> list[int]:
+    """Return about VALIDATIONS of the sorted steps, evenly spaced and including the last one."""
+    stride = max(1, len(steps) // VALIDATIONS)
+    return sorted(steps[::-stride])
