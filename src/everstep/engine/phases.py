@@ -89,4 +89,4 @@ class Phases:
         """Hide the Manager's sections from the monitor, since the Manager has ended."""
         with contextlib.suppress(ConfigError):
             self.enter(NO_SECTION)
-        here.put_away((WAITING, REDUCTION, VOTE, RECOVERY, EVALUATION))
+        here.mark_unused((WAITING, REDUCTION, VOTE, RECOVERY, EVALUATION))

@@ -150,7 +150,7 @@ class Beats:
         flags = {page.FLAG_WAITS: waits, page.FLAG_MIXED: is_mixed, page.FLAG_JUDGED: is_judged}
         self._flags_by_name[name] = sum(flag for flag, is_set in flags.items() if is_set)
 
-    def put_away(self, names: Collection[str]) -> None:
+    def mark_unused(self, names: Collection[str]) -> None:
         """Make these closed sections look unused to the agent, until they are used again.
 
         The agent then does not measure "time outside of all sections" from when they last closed.

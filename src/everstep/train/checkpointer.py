@@ -437,4 +437,4 @@ def _not_a_hang() -> Iterator[None]:
             yield
     finally:
         # Otherwise the monitor would measure the time outside of all sections from this moment.
-        here.put_away((SECTION,))
+        here.mark_unused((SECTION,))
