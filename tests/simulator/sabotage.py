@@ -226,13 +226,13 @@ class SabotagedLighthouse(LighthouseMachine):
     ) -> None:
         super().__init__(config, record, is_doubtful=is_doubtful)
         self._state.paths = self.paths_type(config.path_pause_s)
-        self._changes = self.changes_type(self._state)
+        self._reconfigurer = self.changes_type(self._state)
         self._founding = self.founding_type(self._state)
-        self._strangers = self.strangers_type(self._state, self._changes)
+        self._strangers = self.strangers_type(self._state, self._reconfigurer)
         self._admission = self.admission_type(
-            self._state, self._changes, self._workers, self._strangers
+            self._state, self._reconfigurer, self._workers, self._strangers
         )
-        self._agents = Agents(self._state, self._changes, self._workers, self._judge_progress)
+        self._agents = Agents(self._state, self._reconfigurer, self._workers, self._judge_progress)
 
 
 class KeepsNoJournal(LighthouseMachine):
@@ -336,7 +336,7 @@ class TakesEvictedBackAsSurvivors(SabotagedLighthouse):
 class _DoesNotHoldBack(Reconfigurer):
     def try_grant(self, now: float) -> list[Effect]:
         state = self._state
-        if state.round is None or state.current is None or state.round.missing:
+        if state.round is None or state.current is None or state.round.unanswered:
             return []
         view = RoundView(
             current=state.current,

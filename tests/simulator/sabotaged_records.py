@@ -46,7 +46,11 @@ class EvictsForTheDead(SabotagedLighthouse):
 
 class _BelievesTheEnd(Strangers):
     def _is_obsolete(self, hello: Hello, branch: Branch) -> bool:
-        return self._state.ended or self._state.gives_up or super()._is_obsolete(hello, branch)
+        return (
+            self._state.ended
+            or self._state.is_state_given_up
+            or super()._is_obsolete(hello, branch)
+        )
 
 
 class BelievesTheEnd(SabotagedLighthouse):
@@ -97,9 +101,9 @@ class BeginsBesideTheMissed(SabotagedLighthouse):
 
 
 class _WritesOnlyTheProposal(Reconfigurer):
-    def learn(self, quorum_id: QuorumId, out: list[Effect]) -> bool:
+    def note_adoption(self, quorum_id: QuorumId, out: list[Effect]) -> bool:
         told: list[Effect] = []
-        is_learned = super().learn(quorum_id, told)
+        is_learned = super().note_adoption(quorum_id, told)
         out += [effect for effect in told if not isinstance(effect, Persist)]
         return is_learned
 

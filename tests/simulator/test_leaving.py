@@ -51,7 +51,7 @@ class NeedsIt(GoesOnWithoutIt):
 class AwaitsAnyJoiner(GoesOnWithoutIt):
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        self._changes._expects_successor = lambda now: bool(self._joiners)
+        self._reconfigurer._expects_successor = lambda now: bool(self._joiners)
 
 
 class AwaitsAnyMember(NeedsIt):

@@ -43,7 +43,7 @@ class Admission:
     """Handles every Hello that lighthouse.py receives. Changes the shared JobState."""
 
     def __init__(
-        self, state: JobState, changes: Reconfigurer, workers: WorkerBook, strangers: Strangers
+        self, state: JobState, reconfigurer: Reconfigurer, workers: WorkerBook, strangers: Strangers
     ) -> None:
         self._strangers = strangers
         self._state = state
@@ -51,7 +51,7 @@ class Admission:
         self._roster = state.roster
         self._joiners = state.joiners
         self._detector = state.detector
-        self._changes = changes
+        self._reconfigurer = reconfigurer
         self._workers = workers
         # A contender is a process that claims the replica_id of a connected process. If the latter
         # is heard after this time, it is certainly alive, and the contender is refused. The key is
@@ -135,7 +135,7 @@ class Admission:
         staying = (
             peer
             for peer in live_others
-            if not peer.leaving and peer.member not in self._state.leaving
+            if not peer.has_said_goodbye and peer.member not in self._state.leaving
         )
         member = next(staying, None)
         if member is None or not hello.script or member.hello.script in ("", hello.script):
@@ -210,7 +210,7 @@ class Admission:
             peer.heartbeat = former_self.heartbeat
         self._roster.add(peer)
         self._detector.watch(member, now)
-        self._state.may_return_until.pop(member, None)
+        self._state.return_deadlines.pop(member, None)
         welcome = Welcome(
             member=member,
             lighthouse=self._state.lighthouse,
@@ -225,26 +225,27 @@ class Admission:
             current = self._state.current
             is_current = current is not None and quorum_id == current.id
             if is_current or quorum_id in self._state.proposals:
-                # `known` is the set of quorums whose member lists the process has.
-                peer.known[quorum_id] = None
+                peer.known_lists[quorum_id] = None
             out += self._hello_with_state(peer, now)
         else:
             out += self._hello_without_state(peer, now)
         for older in list(self._state.known_as(member.replica_id)):
             if older.incarnation < member.incarnation:
                 self._detector.forget(older)
-                out += self._changes.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
+                out += self._reconfigurer.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
         # A member's Hello may be the first to show which release of Everstep the job runs. So the
         # releases of all joiners are checked again.
         concerned = [member] if member in self._joiners else self._joiners
-        return out + releases.warn_kept_out(self._state, concerned) + self._changes.propose(now)
+        return (
+            out + releases.warn_kept_out(self._state, concerned) + self._reconfigurer.propose(now)
+        )
 
     def _shorten_wait_for(self, gone: tuple[MemberId, ...], now: float) -> None:
         """Wait only briefly for members that the newcomer reports as failed.
 
         The previous lighthouse died while handling their failure. They are unlikely to reconnect.
         """
-        waited_for = self._state.may_return_until
+        waited_for = self._state.return_deadlines
         until = now + self._config.gone_return_timeout_s
         for member in gone:
             if waited_for.get(member, 0.0) > until:
@@ -259,28 +260,35 @@ class Admission:
         out: list[Effect] = []
         # This member may already train in a quorum that the journal lists only as a proposal. That
         # quorum then becomes the current one.
-        has_quorum_changed = self._changes.learn(report.quorum_id, out)
+        has_quorum_changed = self._reconfigurer.note_adoption(report.quorum_id, out)
         assert state.current is not None
         if not state.is_current(member):
             return self._evict_on_hello(peer)
-        out += self._changes.clear(member, "it connected again")
+        out += self._reconfigurer.clear_suspicion(member, "it connected again")
         if state.round is not None and peer.hello.round > state.round.id:
             # The member knows a higher round id, from a lighthouse whose clock was ahead of ours.
             why = f"{member} knows round {peer.hello.round}"
-            out += self._changes.open_round(state.dead(), Cause.OUT_OF_STEP, why, now)
+            out += self._reconfigurer.open_round(
+                state.current_suspects(), Cause.OUT_OF_STEP, why, now
+            )
         elif state.round is not None:
             if has_quorum_changed:
-                out += self._changes.restate_round(now)
+                out += self._reconfigurer.restate_round(now)
             else:
-                out += self._changes.notice_again(member)
-        elif report.is_unsettled or report.quorum_id != state.current.id or state.dead():
-            out += self._changes.open_round(
-                state.dead(), Cause.OUT_OF_STEP, f"{member} reconnected out of step", now
+                out += self._reconfigurer.notice_again(member)
+        elif (
+            report.is_unsettled or report.quorum_id != state.current.id or state.current_suspects()
+        ):
+            out += self._reconfigurer.open_round(
+                state.current_suspects(),
+                Cause.OUT_OF_STEP,
+                f"{member} reconnected out of step",
+                now,
             )
         elif has_quorum_changed:
-            out += self._changes.switch_joiners()
+            out += self._reconfigurer.switch_joiners()
         else:
-            out += self._changes.resend_proposal(member)
+            out += self._reconfigurer.resend_proposal(member)
         return out
 
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
@@ -296,18 +304,18 @@ class Admission:
         if state.is_current(member):
             assert state.current is not None
             if state.round is not None:
-                return list(self._changes.notice_again(member))
+                return list(self._reconfigurer.notice_again(member))
             if state.is_founding:
                 # The member that was to provide the initial state may have missed its Switch. The
                 # answers to a round show whether anybody holds that state.
-                return self._changes.open_round(
+                return self._reconfigurer.open_round(
                     (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
                 )
             switch = Send(
                 Switch(state.current.id, full_list(state.current)), self._roster.links_of([member])
             )
-            peer.known[state.current.id] = None
-            return [switch, *self._changes.resend_proposal(member)]
+            peer.known_lists[state.current.id] = None
+            return [switch, *self._reconfigurer.resend_proposal(member)]
         older = self._last_joiner_of.get(member.replica_id)
         if older is not None:
             self._joiners.pop(older, None)
@@ -316,8 +324,8 @@ class Admission:
         # No process of this group holds state any more.
         state.note_gone(member.replica_id)
         out: list[Effect] = [of_member(EventKind.MEMBER_WAITING, member)]
-        if state.round is not None and state.round.reported_why:
-            out += self._roster.send(Waiting(state.round.reported_why), [member])
+        if state.round is not None and state.round.why_undecided:
+            out += self._roster.send(Waiting(state.round.why_undecided), [member])
         # If the group is being kept out of the quorum for a while, tell it why.
         pause = state.paths.pause_of(member.replica_id)
         if pause is not None:
@@ -332,4 +340,4 @@ class Admission:
         evicted = of_member(
             EventKind.MEMBER_EVICTED, peer.member, quorum=self._state.current, evidence=detail
         )
-        return [*self._changes.tell_evicted(peer.member, detail), evicted]
+        return [*self._reconfigurer.tell_evicted(peer.member, detail), evicted]

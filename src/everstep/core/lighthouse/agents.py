@@ -216,7 +216,7 @@ class Agents:
     def __init__(
         self,
         state: JobState,
-        changes: Reconfigurer,
+        reconfigurer: Reconfigurer,
         book: WorkerBook,
         judge_progress: Callable[[Peer, Heartbeat, float], list[Effect]],
     ) -> None:
@@ -224,7 +224,7 @@ class Agents:
         self._roster = state.roster
         self._joiners = state.joiners
         self._detector = state.detector
-        self._changes = changes
+        self._reconfigurer = reconfigurer
         self._book = book
         self._judge_progress = judge_progress
         # These failures were reported, and have not been passed on to all agents yet.
@@ -283,8 +283,8 @@ class Agents:
                 self._state.note_gone(name)
         if peer is None:
             return out + self._unheard_member_ended(report.worker, now)
-        if peer.leaving:
-            # The member has said Goodbye, so its end is expected.
+        if peer.has_said_goodbye:
+            # Its end is expected.
             return out
         if not report.is_clean or peer.link is None:
             return out + self.fail(peer, self._book.why_ended(peer.hello.workers), now)
@@ -301,12 +301,12 @@ class Agents:
         """Suspect the worker's member, if the journal names it and it has not said Hello yet."""
         state = self._state
         # These are the members that have not connected since this lighthouse began.
-        for member in state.may_return_until:
+        for member in state.return_deadlines:
             if member in state.known_members and worker in state.workers_of(member):
                 self._detector.forget(member)
                 why = self._book.why_ended([worker])
-                out = self._changes.suspect(member, Cause.PROCESS_EXITED, why, now)
-                return out + self._changes.try_grant(now)
+                out = self._reconfigurer.suspect(member, Cause.PROCESS_EXITED, why, now)
+                return out + self._reconfigurer.try_grant(now)
         return []
 
     def fail(self, peer: Peer, why: str, now: float) -> list[Effect]:
@@ -325,14 +325,14 @@ class Agents:
             # The member had said Goodbye, and then connected once more.
             self._detector.expect_end(member, why, now + self._state.config.leave_grace_s)
         else:
-            out += self._changes.suspect(member, Cause.PROCESS_EXITED, why, now)
-            out += self._changes.try_grant(now)
+            out += self._reconfigurer.suspect(member, Cause.PROCESS_EXITED, why, now)
+            out += self._reconfigurer.try_grant(now)
         return out
 
     def peer_if_ended(self, member: MemberId) -> Peer | None:
         """Return the member's peer if one of its processes is known to have ended."""
         peer = self._roster.of(member)
-        if peer is None or peer.leaving:
+        if peer is None or peer.has_said_goodbye:
             return None
         return peer if self._book.why_ended(peer.hello.workers) else None
 
@@ -369,7 +369,7 @@ class Agents:
         if process_state in STOPPED_STATES:
             self._detector.forget(peer.member)
             why = f"nothing is heard, and its process is stopped (state {process_state})"
-            return self._changes.suspect(peer.member, Cause.SILENT, why, now)
+            return self._reconfigurer.suspect(peer.member, Cause.SILENT, why, now)
         if process_state in GONE_STATES:
             return self._worker_ended(WorkerEnded(worker, "its process is gone"), now)
         return []
@@ -448,7 +448,7 @@ class Agents:
         agent_of = self._book.agent_of
         link = next((agent_of[worker] for worker in workers if worker in agent_of), None)
         if workers:
-            self._aftermaths[group] = _Aftermath(self._state.went_on, link)
+            self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
         # A member that never said Hello to this lighthouse may have been restarted under new worker
         # names, so a missing agent does not prove that its node has died.
         is_known = self._roster.of(member) is not None or member in self._book.without_agent
@@ -475,16 +475,16 @@ class Agents:
         If so, the group failed while no lighthouse ran, and its round opens only after that wait.
         """
         current = self._state.current
-        away = self._state.may_return_until
+        away = self._state.return_deadlines
         return current is not None and any(
             m.replica_id == failed.group and current.is_member(m) for m in away
         )
 
     def announce_failures(self) -> list[Effect]:
         """Tell every agent of each failure, once it is known whether the others go on or wait."""
-        # An open round has a `reported_why` only if it cannot be decided, so that the others wait.
+        # An open round has a `why_undecided` only if it cannot be decided, so that the others wait.
         round_ = self._state.round
-        if not self._pending_failures or (round_ is not None and not round_.reported_why):
+        if not self._pending_failures or (round_ is not None and not round_.why_undecided):
             return []
         if round_ is None and any(map(self._is_awaited, self._pending_failures)):
             return []
@@ -497,7 +497,7 @@ class Agents:
         for failed in self._pending_failures:
             others = self._aftermaths.pop(failed.group, _Aftermath()).how_others_went_on
             if round_ is not None and connected - {failed.group}:
-                others = f"others wait: {round_.reported_why}"
+                others = f"others wait: {round_.why_undecided}"
             elif not is_anybody_left:
                 others = NOBODY_LEFT if has_begun else ""
             text = "; ".join(filter(None, (failed.what, others, failed.then)))

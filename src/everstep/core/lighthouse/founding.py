@@ -59,9 +59,8 @@ class Founding:
         if state.current is not None or (state.history and not state.ended):
             self._deadline = None
             return []
-        # `is_clueless` means that the lighthouse does not know which groups may hold state.
-        if state.is_clueless and self._has_everybody_begun_anew():
-            state.is_clueless = False
+        if state.are_holders_unknown and self._has_everybody_begun_anew():
+            state.are_holders_unknown = False
         if self._joiners and self._may_anybody_hold_state():
             self._deadline = None
             return self._tell_why_waiting(self.why_nothing_begins(now), now)
@@ -110,7 +109,7 @@ class Founding:
     def _may_anybody_hold_state(self) -> bool:
         """Return whether some group may hold training state that is not known to be outdated."""
         # `missed` names the groups that may hold state outside of the current quorum.
-        return bool(self._state.missed) or self._state.is_clueless
+        return bool(self._state.missed) or self._state.are_holders_unknown
 
     def why_nothing_begins(self, now: float) -> str:
         """Return who may hold state while there is no quorum, and what to do; "" if nobody may."""
@@ -138,7 +137,7 @@ class Founding:
         # This is decided only during a round, once the round waits for no further answer.
         if (
             state.round is None
-            or state.round.missing
+            or state.round.unanswered
             or state.current is None
             or not state.current.members
         ):
@@ -183,7 +182,7 @@ class Founding:
         lost = JobEvent(kind=EventKind.HISTORY_LOST, evidence="the operator starts a new history")
         out: list[Effect] = [Publish(lost)]
         given_up = [m for m in known if m not in stateless]
-        state.gives_up = True
+        state.is_state_given_up = True
         out += self.forget_history(keep=stateless)
         for member in given_up:
             out += self._roster.send(Refused(RefusalCode.JOB_ENDED, GIVEN_UP, member), [member])
@@ -240,7 +239,7 @@ class Founding:
         state.ending.history_begins(members)
         state.is_founding = True
         state.ended = False
-        state.gives_up = False
+        state.is_state_given_up = False
         state.start_step = start_step
         for member in members:
             del self._joiners[member]

@@ -18,7 +18,7 @@ from everstep.core.lighthouse.failure_detector import Doubt, Suspicion
 from everstep.core.lighthouse.founding import GONE_FOR_CERTAIN, JOB_FINISHED, Founding
 from everstep.core.lighthouse.lighthouse_state import JobConfig, JobState, Peer
 from everstep.core.lighthouse.pace import Pace, Stragglers
-from everstep.core.lighthouse.progress import ProgressJudge, is_of_the_script
+from everstep.core.lighthouse.progress import ProgressJudge, is_running_script
 from everstep.core.lighthouse.reconfiguration import Reconfigurer
 from everstep.core.lighthouse.strangers import Strangers
 from everstep.core.messages import (
@@ -112,7 +112,7 @@ class LighthouseMachine:
             floor_s=config.stuck_floor_s,
             initial_s=config.stuck_initial_s,
         )
-        self._changes = Reconfigurer(self._state)
+        self._reconfigurer = Reconfigurer(self._state)
         self._founding = Founding(self._state)
         self._pace = Pace()
         self._stragglers = Stragglers()
@@ -129,9 +129,9 @@ class LighthouseMachine:
         # a member (donors.py).
         self._reader_expected_until = 0.0
         self._workers = WorkerBook()
-        self._strangers = Strangers(self._state, self._changes)
-        self._admission = Admission(self._state, self._changes, self._workers, self._strangers)
-        self._agents = Agents(self._state, self._changes, self._workers, self._judge_progress)
+        self._strangers = Strangers(self._state, self._reconfigurer)
+        self._admission = Admission(self._state, self._reconfigurer, self._workers, self._strangers)
+        self._agents = Agents(self._state, self._reconfigurer, self._workers, self._judge_progress)
 
     def start(self, now: float) -> list[Effect]:
         """Start serving the job, and persist the new epoch, which is part of every new quorum id.
@@ -180,16 +180,16 @@ class LighthouseMachine:
             else:
                 out += self._on_timeout(finding, now)
         if self._state.round is not None and now >= self._state.round.deadline:
-            out += self._changes.give_up_waiting(now)
+            out += self._reconfigurer.give_up_waiting(now)
         if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
             self._advice_withheld_until = None
             if self._is_advice_withheld:
-                out += self._changes.try_grant(now)
-        propose_at = self._changes.next_deadline()
+                out += self._reconfigurer.try_grant(now)
+        propose_at = self._reconfigurer.next_deadline()
         is_proposal_due = propose_at is not None and now >= propose_at
         # A group that other members could not reach must pause before it joins again.
         if self._state.paths.end_pauses(now) or is_proposal_due:
-            out += self._changes.propose(now)
+            out += self._reconfigurer.propose(now)
         out += self._end_if_all_left(now)
         self._strangers.stop_missing_outdated()
         out += self._founding.abandon_lost_history()
@@ -210,12 +210,12 @@ class LighthouseMachine:
             why = self._workers.why_ended(ended_peer.hello.workers)
             return self._agents.fail(ended_peer, why, now)
         cause = Cause.LEFT if has_said_goodbye else suspicion.cause
-        return self._changes.suspect(member, cause, suspicion.detail, now)
+        return self._reconfigurer.suspect(member, cause, suspicion.detail, now)
 
     @property
     def _is_advice_withheld(self) -> bool:
         round_ = self._state.round
-        why_waiting = round_.reported_why if round_ is not None else self._founding.why_waiting
+        why_waiting = round_.why_undecided if round_ is not None else self._founding.why_waiting
         return why_waiting == way_out.JUST_BEGUN
 
     def next_deadline(self) -> float | None:
@@ -225,7 +225,7 @@ class LighthouseMachine:
             self._founding.next_deadline(),
             self._ends_at,
             self._advice_withheld_until if self._is_advice_withheld else None,
-            self._changes.next_deadline(),
+            self._reconfigurer.next_deadline(),
             self._state.paths.next_deadline(),
             round_.deadline if round_ is not None else self._progress.next_deadline(),
         ]
@@ -244,8 +244,7 @@ class LighthouseMachine:
         if peer is None:
             return [Close(link, f"{type(message).__name__} before Hello")]
         peer.heard_at = now
-        # `peer.leaving` means that it has said Goodbye. `state.leaving` lists those being drained.
-        if not peer.leaving:
+        if not peer.has_said_goodbye:
             self._detector.heard(peer.member, now)
         out: list[Effect] = []
         match message:
@@ -257,7 +256,7 @@ class LighthouseMachine:
                         return [Close(link, f"Ready of {message.report.member} from {peer.member}")]
                     peer.holds_state = message.report.has_state
                     peer.is_away = message.report.is_away
-                    out += self._changes.ready(message.report, now)
+                    out += self._reconfigurer.ready(message.report, now)
             case Adopted(quorum_id):
                 out += self._on_adopted(quorum_id, now)
             case Failed():
@@ -275,15 +274,15 @@ class LighthouseMachine:
         out: list[Effect] = []
         # A joiner is not proposed while its script still computes, or while it is away
         # (it has left the quorum after a failed try to join).
-        was_not_ready = peer.is_away or is_of_the_script(peer.heartbeat)
-        has_become_ready = was_not_ready and not (beat.is_away or is_of_the_script(beat))
+        was_not_ready = peer.is_away or is_running_script(peer.heartbeat)
+        has_become_ready = was_not_ready and not (beat.is_away or is_running_script(beat))
         peer.heartbeat = beat
         peer.is_away = beat.is_away
         self._books.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
         if beat.step > 0 and not beat.is_partial:
             peer.holds_state = True
         if has_become_ready and peer.member in self._joiners:
-            out += self._changes.propose(now)
+            out += self._reconfigurer.propose(now)
         # The step of a member that is recovering says nothing about the job's pace.
         has_state = beat.activity is not Activity.RECOVERING and not beat.is_partial
         if has_state and state.current is not None and state.is_current(peer.member):
@@ -311,13 +310,15 @@ class LighthouseMachine:
                 member, now, lambda: self._can_go_on_without(peer)
             )
         if stuck is None:
-            stuck = leaving.judge_delay_of_leavers(state, peer, is_stopped=self._changes.is_stopped)
+            stuck = leaving.judge_delay_of_leavers(
+                state, peer, is_stopped=self._reconfigurer.is_stopped
+            )
             if stuck is not None:
-                self._changes.await_no_joiner()
+                self._reconfigurer.stop_awaiting_joiners()
         if stuck is None:
             return []
         state.stuck[member] = stuck.cause
-        return self._changes.suspect(member, stuck.cause, stuck.detail, now)
+        return self._reconfigurer.suspect(member, stuck.cause, stuck.detail, now)
 
     def _can_go_on_without(self, newcomer: Peer) -> bool:
         """Return whether enough members remain to commit without this one, which is warming up."""
@@ -342,23 +343,26 @@ class LighthouseMachine:
         if not is_undecided or beat.activity is not Activity.WAITING:
             return []
         del state.stuck[member]
-        return [*self._changes.clear(member, "it moves on"), *self._changes.notice_again(member)]
+        return [
+            *self._reconfigurer.clear_suspicion(member, "it moves on"),
+            *self._reconfigurer.notice_again(member),
+        ]
 
     def _on_adopted(self, quorum_id: QuorumId, now: float) -> list[Effect]:
         """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
         state = self._state
         out: list[Effect] = []
-        # `learn` appends its effects to `out`, and returns whether the current quorum has changed.
-        if not self._changes.learn(quorum_id, out):
+        # The call appends its effects to `out`, and returns whether the current quorum has changed.
+        if not self._reconfigurer.note_adoption(quorum_id, out):
             return out
         assert state.current is not None
         if state.round is not None:
-            return out + self._changes.restate_round(now)
-        dead = state.dead()
+            return out + self._reconfigurer.restate_round(now)
+        dead = state.current_suspects()
         if dead:
             cause = state.suspects[dead[0]]
-            return out + self._changes.open_round(dead, cause, "died while joining", now)
-        return out + self._changes.switch_joiners() + self._changes.propose(now)
+            return out + self._reconfigurer.open_round(dead, cause, "died while joining", now)
+        return out + self._reconfigurer.switch_joiners() + self._reconfigurer.propose(now)
 
     def _on_failed(self, peer: Peer, message: Failed, now: float) -> list[Effect]:
         """Note the evidence of a failed collective, and open a round unless one is open."""
@@ -366,7 +370,9 @@ class LighthouseMachine:
         if not state.is_current(peer.member):
             return []
         if message.steps_aside and state.round is None:
-            return self._changes.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)
+            return self._reconfigurer.open_round(
+                (peer.member,), Cause.WARMING_UP, message.detail, now
+            )
         if message.peer is not None:
             self._blamed_by_peers[message.peer] = None
             # If the blamed member's link is closed too, it gets no more time to reconnect.
@@ -378,7 +384,9 @@ class LighthouseMachine:
         if state.round is not None:
             return []
         named = f" (peer {message.peer})" if message.peer else ""
-        return self._changes.open_round((), cause, f"{peer.member}: {message.detail}{named}", now)
+        return self._reconfigurer.open_round(
+            (), cause, f"{peer.member}: {message.detail}{named}", now
+        )
 
     def _on_diverged(self, peer: Peer, message: Diverged, now: float) -> list[Effect]:
         """Publish that weights differ, and open a round if the sender is the member that deviates.
@@ -394,7 +402,10 @@ class LighthouseMachine:
         )
         if not message.is_odd or state.round is not None:
             return [event]
-        return [event, *self._changes.open_round((member,), Cause.DIVERGED, message.detail, now)]
+        return [
+            event,
+            *self._reconfigurer.open_round((member,), Cause.DIVERGED, message.detail, now),
+        ]
 
     def _drain_group(self, request: DrainGroup, now: float) -> list[Effect]:
         """Ask a group to leave. If it is absent and may hold state, give it up as dead instead."""
@@ -402,7 +413,7 @@ class LighthouseMachine:
         name = request.replica_id
         out: list[Effect] = []
         if request.is_stop and any(map(state.is_current, state.known_as(name))):
-            self._changes.stop()
+            self._reconfigurer.stop()
         is_given_up = not request.is_stop and self.is_missed(name, now)
         if is_given_up and not state.known_as(name):
             state.note_gone(name)
@@ -411,8 +422,8 @@ class LighthouseMachine:
             if is_given_up:
                 self._detector.forget(member)
                 why = "the operator says that it is gone"
-                out += self._changes.suspect(member, Cause.PROCESS_EXITED, why, now)
-                out += self._changes.try_grant(now)
+                out += self._reconfigurer.suspect(member, Cause.PROCESS_EXITED, why, now)
+                out += self._reconfigurer.try_grant(now)
             else:
                 peer = None if request.is_stop else self._roster.of(member)
                 grace_s = peer.hello.drain_grace_s if peer else 0.0
@@ -434,26 +445,28 @@ class LighthouseMachine:
             # A waiting joiner leaves by itself. One that is just entering the quorum asks again.
             return []
         if member in state.leaving:
-            is_waiting = self._changes.stays_until is not None
-            if successor_wait_s or not (is_waiting or self._changes.is_stopped):
+            is_waiting = self._reconfigurer.successor_deadline is not None
+            if successor_wait_s or not (is_waiting or self._reconfigurer.is_stopped):
                 return []
             # The job is being stopped, or the node is being preempted: there is no time to wait.
-            self._changes.stays_until = None
-            return self._changes.propose(now)
+            self._reconfigurer.successor_deadline = None
+            return self._reconfigurer.propose(now)
         state.leaving[member] = None
         assert state.current is not None
         is_last = len(state.leaving) >= len(state.current.members)
-        self._changes.stays_until = now + successor_wait_s if is_last and successor_wait_s else None
+        self._reconfigurer.successor_deadline = (
+            now + successor_wait_s if is_last and successor_wait_s else None
+        )
         event = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
         # The operator asks only once, so the request must be in the journal. `propose` writes the
         # journal itself. If an open round delays the proposal, the journal is written here.
-        return [event, *(self._changes.propose(now) or [state.persist()])]
+        return [event, *(self._reconfigurer.propose(now) or [state.persist()])]
 
     def _on_goodbye(self, peer: Peer, message: Goodbye, now: float) -> list[Effect]:
         if message.is_failure:
             return self._agents.fail(peer, message.reason, now)
         state = self._state
-        peer.leaving = True
+        peer.has_said_goodbye = True
         is_being_drained = peer.member in state.leaving
         is_member = state.is_current(peer.member)
         has_finished = message.has_finished and is_member and not is_being_drained
@@ -469,7 +482,7 @@ class LighthouseMachine:
             )
             out.append(left)
         if peer.member not in state.known_members:
-            return out + self._changes.propose(now)
+            return out + self._reconfigurer.propose(now)
         state.note_gone(peer.member.replica_id)
         state.departed[peer.member] = message.had_state
         # At the end of the training the others are about to leave as well, so no round opens for
@@ -486,7 +499,7 @@ class LighthouseMachine:
         if not self._has_everybody_gone():
             self._ends_at = None
             return []
-        if self._changes.may_return():
+        if self._reconfigurer.may_return():
             self._ends_at = self._ends_at or now + self._config.return_timeout_s
             if now < self._ends_at:
                 return []
@@ -554,8 +567,7 @@ class LighthouseMachine:
         for member in waiting:
             self._joiners.pop(member, None)
         ended_history = state.history
-        # Mark the state of every quorum in this history as obsolete.
-        state.close(state.issued)
+        state.mark_obsolete(state.issued)
         out += self._founding.forget_history(keep=tuple(self._joiners))
         # `forget_history` has reset these two fields, but the journal must say which history ended.
         state.history = ended_history
@@ -588,13 +600,13 @@ class LighthouseMachine:
         self._joiners.pop(member, None)
         out = self._recoveries.gone(member, "its link to the lighthouse closed")
         # Leavers that waited for this process to join need not wait any longer.
-        return out if is_known else out + self._changes.propose(now)
+        return out if is_known else out + self._reconfigurer.propose(now)
 
     def members(self) -> list[str]:
         """Return the names of the groups that may hold state: first the quorum's, in rank order."""
         state = self._state
         names = [member.replica_id for member in state.known_members if state.is_current(member)]
-        unheard = [m.replica_id for m in state.known_members if m in state.may_return_until]
+        unheard = [m.replica_id for m in state.known_members if m in state.return_deadlines]
         return list(dict.fromkeys([*names, *unheard, *state.missed]))
 
     def is_missed(self, group: str, now: float) -> bool:
@@ -653,5 +665,5 @@ class LighthouseMachine:
     def _why_waiting(self, now: float) -> str:
         state = self._state
         if state.round is not None:
-            return way_out.waiting(state, now) or state.round.reported_why
+            return way_out.waiting(state, now) or state.round.why_undecided
         return self._founding.why_nothing_begins(now) or self._founding.why_waiting

@@ -3,14 +3,8 @@
 All parts of the lighthouse's state machine share one JobState. `JobState.persist` builds the job's
 *record*, which is the part of this state that the journal stores.
 
-A *holder* is a member that has the training state. A group is *missed* if it may hold state outside
-of the current quorum: training does not begin anew until that group connects or is given up. A
-*branch* is the sequence of quorums that led to a state (core/branches.py). A *suspect* is a member
-that seems to have failed, and has not been evicted yet. A *link* is a connection, known by its
-number. A *history* is one line of committed steps, which begins at step 0 or at a checkpoint.
-
-Hello is a process's first message on every link. In a failure round each member reports its state
-in a Ready, and the lighthouse announces its decision in a Grant (core/messages.py).
+A group is *missed* if it may hold the training state outside of the current quorum. Training does
+not begin anew until that group connects or is given up.
 """
 
 import dataclasses
@@ -51,10 +45,10 @@ LISTS_KNOWN_MAX = 8
 STUCK_KEPT_MAX = 1000
 # The journal reserves this many incarnations at a time, so that a group's start costs no write.
 INCARNATIONS_RESERVED = 1000
-CLOSED_KEPT_MAX = 16
+OBSOLETE_KEPT_MAX = 16
 GONE_KEPT_MAX = 100_000
 # A Stranger counts as present for this long after its Hello, which it repeats within two seconds.
-HEARD_S = 6.0
+STRANGER_TIMEOUT_S = 6.0
 # These causes prove that a member has stopped training, since it or its agent has reported that.
 KNOWN_DEAD = (Cause.PROCESS_EXITED, Cause.LEFT)
 
@@ -66,13 +60,12 @@ class Peer(msgspec.Struct):
     hello: Hello
     link: int | None
     # The process has the member lists of these quorums, or they are on their way to it.
-    known: dict[QuorumId, None] = msgspec.field(
+    known_lists: dict[QuorumId, None] = msgspec.field(
         default_factory=lambda: BoundedDict(LISTS_KNOWN_MAX)
     )
     heartbeat: Heartbeat = Heartbeat()
     heard_at: float = 0.0
-    # The process has said Goodbye.
-    leaving: bool = False
+    has_said_goodbye: bool = False
     # The process has the training state, as its last Hello or Ready or a later heartbeat shows.
     holds_state: bool = False
     # Its last Hello, Ready or heartbeat said that the group has left the quorum after a failed try
@@ -115,7 +108,7 @@ class Roster:
         peer = self._by_link.pop(link, None)
         if peer is not None:
             peer.link = None
-            peer.known.clear()
+            peer.known_lists.clear()
             if self.groups.get(peer.member.replica_id) is peer:
                 del self.groups[peer.member.replica_id]
         return peer
@@ -167,7 +160,7 @@ class Roster:
         return [
             peer.member
             for peer in peers
-            if peer and peer.link is not None and quorum.id not in peer.known
+            if peer and peer.link is not None and quorum.id not in peer.known_lists
         ]
 
     def split_by_known(
@@ -178,21 +171,21 @@ class Roster:
         Members that know `base` get the difference from it, and the others get the whole list. All
         of them are marked as knowing `new`.
         """
-        having: list[int] = []
-        lacking: list[int] = []
+        with_base: list[int] = []
+        without_base: list[int] = []
         for peer in map(self._by_member.get, members):
             if peer is not None and peer.link is not None:
-                if base is not None and base.id in peer.known:
-                    having.append(peer.link)
+                if base is not None and base.id in peer.known_lists:
+                    with_base.append(peer.link)
                 else:
-                    lacking.append(peer.link)
-                peer.known[new.id] = None
-        groups: list[tuple[MembersChange, tuple[int, ...]]] = []
-        if having and base is not None:
-            groups.append((members_diff(new, base), tuple(having)))
-        if lacking:
-            groups.append((full_list(new), tuple(lacking)))
-        return groups
+                    without_base.append(peer.link)
+                peer.known_lists[new.id] = None
+        forms: list[tuple[MembersChange, tuple[int, ...]]] = []
+        if with_base and base is not None:
+            forms.append((members_diff(new, base), tuple(with_base)))
+        if without_base:
+            forms.append((full_list(new), tuple(without_base)))
+        return forms
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -240,11 +233,10 @@ class OpenRound(msgspec.Struct):
     # A member that has not answered by this time becomes a suspect.
     deadline: float
     opened_at: float
-    # The round still waits for the answers of these members.
-    missing: dict[MemberId, None]
+    unanswered: dict[MemberId, None]
     reports: dict[MemberId, Report] = {}
     # Why the round cannot be decided, as last sent to the members.
-    reported_why: str = ""
+    why_undecided: str = ""
 
 
 class Stranger(msgspec.Struct, frozen=True):
@@ -256,7 +248,7 @@ class Stranger(msgspec.Struct, frozen=True):
     came_at: float
 
     def is_here(self, now: float) -> bool:
-        return now < self.heard_at + HEARD_S
+        return now < self.heard_at + STRANGER_TIMEOUT_S
 
 
 class Missed(msgspec.Struct, frozen=True):
@@ -298,16 +290,16 @@ class JobState:
         self._record = record
         # When the lighthouse began to serve this job, after its latest start.
         self.began_at = 0.0
-        # No new history begins while a group is missed, or while `is_clueless` is set.
+        # No new history begins while a group is missed, or while `are_holders_unknown` is set.
         self.missed: dict[str, Missed] = {}
-        # True if it is unknown which groups may hold state. A record stores that as `forgotten=()`.
-        self.is_clueless = is_doubtful or record.forgotten == ()
+        # A record says with `forgotten=()` that it is unknown which groups may hold state.
+        self.are_holders_unknown = is_doubtful or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
         # These groups certainly hold no state: they started anew, died, or were given up.
         self.gone: dict[str, None] = BoundedDict(GONE_KEPT_MAX)
         # The highest quorum id in the record as it was loaded, or in any Hello since.
-        self.counter = record.newest
-        self.closed = record.closed  # the obsolete branches
+        self.highest_id_seen = record.newest
+        self.obsolete_branches = record.closed
         self.start_step = record.start_step  # the step at which the history began
         self.lighthouse = record.lighthouse
         # A quorum id is (epoch, seq). Each start of the lighthouse begins a new epoch.
@@ -315,20 +307,20 @@ class JobState:
         self.seq = 0
         # This is the highest id ever issued.
         self.newest = record.newest
-        self.rounds = 0  # the number of failure rounds opened so far
+        self.rounds_opened = 0
         self.history = record.history
         self.current: Quorum | None = record.current
         # These proposals were sent, and the members may still adopt any of them.
         self.proposals: dict[QuorumId, Quorum] = {q.id: q for q in record.proposals}
         # The newest proposal, or None if it was not sent to every member of the current quorum.
-        self.wanted = next(reversed(self.proposals.values())) if self.proposals else None
+        self.latest_proposal = next(reversed(self.proposals.values())) if self.proposals else None
         # The current quorum is the first of its history.
         self.is_founding = record.is_founding
         self.ended = record.ended  # every member has left on purpose
         # The operator has given up the members' state, and no new history has begun yet.
-        self.gives_up = record.gives_up
+        self.is_state_given_up = record.gives_up
         # The members that have not connected since this lighthouse began, each with its deadline.
-        self.may_return_until: dict[MemberId, float] = {}
+        self.return_deadlines: dict[MemberId, float] = {}
         self._journaled_workers = dict(record.workers)
         self.incarnation_limit = record.incarnation_limit
         self.gaps: tuple[Gap, ...] = record.gaps  # the ranges of skipped quorum ids
@@ -336,11 +328,12 @@ class JobState:
             self._skip_ids_that_may_be_used(record)
         if self.ended:
             # An ended job's state is obsolete. Records of earlier releases lack `closed` to say so.
-            self.close(self.issued)
-        self._incarnation = self.incarnation_limit
+            self.mark_obsolete(self.issued)
+        self._last_incarnation = self.incarnation_limit
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
         self.ending = Ending(record.failed)
+        # These members seem to have failed, and have not been evicted yet.
         self.suspects: dict[MemberId, Cause] = {}
         # For each replica_id, this is the highest incarnation that was evicted.
         self.evicted: dict[str, int] = {}
@@ -353,13 +346,12 @@ class JobState:
         self.departed: dict[MemberId, bool] = {}
         # The last Grant left these members out, and agents.py has not dealt with them yet.
         self.left_out: dict[MemberId, Cause] = {}
-        # A text for logs on how the survivors continued after the last Grant.
-        self.went_on = ""
+        self.how_others_went_on = ""  # after the last Grant, for logs
         self.failures = 0
-        # The cache of `known_members`. Its key, `_known_of`, has the ids of the quorums in it.
-        self._known_of: tuple[QuorumId | None, ...] = (None,)
-        self._known: dict[MemberId, Member] = {}
-        self._known_as: dict[str, list[MemberId]] = {}
+        # The cache of `known_members`. Its key, `_cache_key`, has the ids of the quorums in it.
+        self._cache_key: tuple[QuorumId | None, ...] = (None,)
+        self._cached_members: dict[MemberId, Member] = {}
+        self._cached_incarnations: dict[str, list[MemberId]] = {}
 
     def _skip_ids_that_may_be_used(self, record: JournalRecord) -> None:
         """Go on with higher ids than a newer, lost record could have issued."""
@@ -374,15 +366,17 @@ class JobState:
         for member in self.known_members:
             self.expect_back(member, now + self.config.return_timeout_s)
         for name in self._record.forgotten or ():
-            self.miss(name, now, None)
-        self.has_lost_quorums = self.current is None and (self.is_clueless or bool(self.missed))
+            self.note_missed(name, now, None)
+        self.has_lost_quorums = self.current is None and (
+            self.are_holders_unknown or bool(self.missed)
+        )
 
     def expect_back(self, member: MemberId, until: float) -> None:
         """Wait for a member that has not said Hello to this lighthouse.
 
         It is suspected if it stays away past `until`.
         """
-        self.may_return_until[member] = until
+        self.return_deadlines[member] = until
         # The detector adds the heartbeat timeout to the time that it is given.
         self.detector.watch(member, until - self.config.heartbeat_timeout_s)
 
@@ -408,13 +402,13 @@ class JobState:
             peer = self.roster.of(member)
             if peer is None or peer.link is None or member in self.suspects:
                 continue
-            if peer.holds_state and not peer.leaving:
+            if peer.holds_state and not peer.has_said_goodbye:
                 yield peer
 
     def has_holder(self) -> bool:
         return next(self.holders(), None) is not None
 
-    def miss(self, group: str, now: float, branch: Branch | None) -> bool:
+    def note_missed(self, group: str, now: float, branch: Branch | None) -> bool:
         """Note that this group may hold state. Returns whether it was added to `missed`."""
         if group in self.gone or group in self.missed:
             return False
@@ -433,10 +427,12 @@ class JobState:
         self.gone[group] = None
         self.stop_missing(group)
 
-    def close(self, branch: Branch) -> None:
-        """Note that the state on this branch is obsolete."""
-        if branch.history and not any(closed.continues(branch) for closed in self.closed):
-            self.closed = (*self.closed, branch)[-CLOSED_KEPT_MAX:]
+    def mark_obsolete(self, branch: Branch) -> None:
+        """Note that the job has finished with the state on this branch, or has given it up."""
+        if branch.history and not any(
+            obsolete.continues(branch) for obsolete in self.obsolete_branches
+        ):
+            self.obsolete_branches = (*self.obsolete_branches, branch)[-OBSOLETE_KEPT_MAX:]
 
     # ---- quorums
 
@@ -445,24 +441,24 @@ class JobState:
         """The members of the current quorum and of every outstanding proposal, in a fixed order."""
         key = (self.current.id if self.current else None, *self.proposals)
         # The result is kept, because every message asks for it and quorums seldom change.
-        if key != self._known_of:
+        if key != self._cache_key:
             members = {m.id: m for m in self.current.members} if self.current else {}
             for proposal in self.proposals.values():
                 for member in proposal.members:
                     members.setdefault(member.id, member)
-            self._known_of = key
-            self._known = members
-            self._known_as = {}
+            self._cache_key = key
+            self._cached_members = members
+            self._cached_incarnations = {}
             for member_id in members:
-                self._known_as.setdefault(member_id.replica_id, []).append(member_id)
-        return self._known
+                self._cached_incarnations.setdefault(member_id.replica_id, []).append(member_id)
+        return self._cached_members
 
     def known_as(self, replica_id: str) -> list[MemberId]:
         """Return the incarnations of this group among the known members."""
-        # Reading `known_members` brings `_known_as` up to date.
-        return self._known_as.get(replica_id, []) if self.known_members else []
+        # Reading `known_members` brings `_cached_incarnations` up to date.
+        return self._cached_incarnations.get(replica_id, []) if self.known_members else []
 
-    def dead(self) -> tuple[MemberId, ...]:
+    def current_suspects(self) -> tuple[MemberId, ...]:
         """Return the suspects that are in the current quorum."""
         return tuple(member for member in self.suspects if self.is_current(member))
 
@@ -502,9 +498,9 @@ class JobState:
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
         self.newest = QuorumId(self.epoch, 0)
-        self.counter = self.newest
+        self.highest_id_seen = self.newest
         self.ended = False
-        self.gives_up = False
+        self.is_state_given_up = False
         self.start_step = 0
         self.evicted.clear()
         self.stuck.clear()
@@ -512,14 +508,14 @@ class JobState:
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
-            where = stranger.branch if stranger is not None else missed.branch
-            if where is None or branch.continues(where):
+            missed_branch = stranger.branch if stranger is not None else missed.branch
+            if missed_branch is None or branch.continues(missed_branch):
                 self.stop_missing(name)
 
     def raise_incarnations(self, taken: int) -> None:
         """Make new incarnations exceed `taken`, and any that a lost record may have assigned."""
         floor = max(taken, self.config.ids_above * INCARNATIONS_RESERVED)
-        self._incarnation = max(self._incarnation, floor)
+        self._last_incarnation = max(self._last_incarnation, floor)
         self.incarnation_limit = max(self.incarnation_limit, floor)
 
     def new_incarnation(self, out: list[Effect]) -> int:
@@ -527,11 +523,11 @@ class JobState:
 
         If more incarnations must be reserved, a Persist is appended to `out`.
         """
-        self._incarnation += 1
-        if self._incarnation > self.incarnation_limit:
-            self.incarnation_limit = self._incarnation - 1 + INCARNATIONS_RESERVED
+        self._last_incarnation += 1
+        if self._last_incarnation > self.incarnation_limit:
+            self.incarnation_limit = self._last_incarnation - 1 + INCARNATIONS_RESERVED
             out.append(self.persist())
-        return self._incarnation
+        return self._last_incarnation
 
     def persist(self) -> Persist:
         """Return the effect that writes the present state to the journal."""
@@ -551,12 +547,12 @@ class JobState:
             is_founding=self.is_founding,
             ended=self.ended,
             leaving=tuple(self.leaving),
-            gives_up=self.gives_up,
-            forgotten=tuple(self.missed) if self.missed or self.is_clueless else None,
+            gives_up=self.is_state_given_up,
+            forgotten=tuple(self.missed) if self.missed or self.are_holders_unknown else None,
             newest=self.newest,
             workers=tuple(named_workers),
             gaps=self.gaps,
-            closed=self.closed,
+            closed=self.obsolete_branches,
             start_step=self.start_step,
             failed=tuple(self.ending.failed),
         )
@@ -574,12 +570,12 @@ class JobState:
         """Drop every quorum, and with it all membership."""
         self.current = None
         self.round = None
-        self.wanted = None
+        self.latest_proposal = None
         self.is_founding = False
         # The quorum of another lighthouse may have the same id.
-        self._known_of = (None,)
-        self._known = {}
-        self._known_as = {}
+        self._cache_key = (None,)
+        self._cached_members = {}
+        self._cached_incarnations = {}
         self.proposals.clear()
         self.suspects.clear()
         self.departed.clear()

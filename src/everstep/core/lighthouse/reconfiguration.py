@@ -6,11 +6,8 @@ Grant with the survivors' quorum. A member that seems to have failed is a *suspe
 leaves it out.
 
 A proposal handles a planned change: it adds joiners or removes leavers, and the members adopt it at
-a step boundary.
-
-The *known* members are those of the current quorum and of all outstanding proposals. A member has
-*departed* once it has sent Goodbye. The *roster* lists the processes (*peers*) and their
-connections (*links*). Methods return *effects*: things for the caller to send, log or persist.
+a step boundary. The *known* members are those of the current quorum and of all outstanding
+proposals.
 
 These are rules G1 to G5 and G7 of docs/protocol.md.
 """
@@ -29,7 +26,7 @@ from everstep.core.lighthouse.decision import (
 )
 from everstep.core.lighthouse.founding import GONE_FOR_CERTAIN
 from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, OpenRound, Peer
-from everstep.core.lighthouse.progress import is_of_the_script
+from everstep.core.lighthouse.progress import is_running_script
 from everstep.core.messages import (
     Cause,
     Effect,
@@ -78,14 +75,14 @@ class Reconfigurer:
         # costs a good part of a second.
         self._propose_at = 0.0
         # A proposal is waiting for `_propose_at`.
-        self._is_put_off = False
+        self._is_proposal_deferred = False
         # If the last holder of the state is asked to leave, it stays until this time, because
         # another group may come to take the state over.
-        self.stays_until: float | None = None
+        self.successor_deadline: float | None = None
         # Before the last members leave, they wait once for joiners that cannot be proposed yet.
         # The flag is set when that wait begins. The deadline is reset to None when the wait ends.
         self._has_awaited_joiners = False
-        self._awaits_joiners_until: float | None = None
+        self._joiners_deadline: float | None = None
         # The job's history when the operator asked it to stop. A later history is not affected.
         self._stopped_history: str | None = None
 
@@ -104,13 +101,13 @@ class Reconfigurer:
         if member in state.suspects:
             return self._add_evidence(member, cause, now)
         if member not in state.known_members:
-            return self._refuse(member, "not heard of while it waited to join: " + detail)
+            return self._evict(member, "not heard of while it waited to join: " + detail)
         out = self._note_suspect(member, cause, detail)
         if not state.is_current(member):
-            out += self._refuse(member, "suspected while joining: " + detail)
+            out += self._evict(member, "suspected while joining: " + detail)
         if state.round is not None:
             state.round.reports.pop(member, None)
-            state.round.missing.pop(member, None)
+            state.round.unanswered.pop(member, None)
             if state.is_current(member):
                 out += self._notice([member], cause, detail)
             out += self.try_grant(now)
@@ -125,11 +122,11 @@ class Reconfigurer:
         state = self._state
         self._revise_cause(suspect, cause)
         # A round waits for a suspect only if all members had fallen silent together.
-        if state.round is None or suspect not in state.round.missing:
+        if state.round is None or suspect not in state.round.unanswered:
             return []
         if cause not in WILL_NOT_RETURN:
             return []
-        del state.round.missing[suspect]
+        del state.round.unanswered[suspect]
         return self.try_grant(now)
 
     def _revise_cause(self, suspect: MemberId, cause: Cause) -> None:
@@ -157,12 +154,13 @@ class Reconfigurer:
             )
         ]
 
-    def clear(self, member: MemberId, why: str) -> list[Effect]:
+    def clear_suspicion(self, member: MemberId, why: str) -> list[Effect]:
         """End the suspicion against a member that has shown that it can answer."""
         if member in self._state.stuck:
             # A stuck member's link answers, but its training thread would not.
             return []
-        if self._state.suspects.pop(member, None) in (None, Cause.LEFT):
+        cause = self._state.suspects.pop(member, None)
+        if cause is None or cause is Cause.LEFT:
             return []
         return [
             of_member(EventKind.MEMBER_CLEARED, member, quorum=self._state.current, evidence=why)
@@ -175,13 +173,13 @@ class Reconfigurer:
         state = self._state
         assert state.current is not None
         state.failures += 1
-        state.rounds += 1
-        missing = {m: None for m in state.current.member_ids if m not in state.suspects}
+        state.rounds_opened += 1
+        unanswered = {m: None for m in state.current.member_ids if m not in state.suspects}
         state.round = OpenRound(
-            id=FailureRound(state.epoch, state.rounds),
+            id=FailureRound(state.epoch, state.rounds_opened),
             deadline=now + state.config.heartbeat_timeout_s,
             opened_at=now,
-            missing=missing,
+            unanswered=unanswered,
         )
         out: list[Effect] = [*self._notice(state.known_members, cause, detail, victims)]
         opened = JobEvent(
@@ -219,15 +217,19 @@ class Reconfigurer:
         member = report.member
         if member in state.stuck:
             return []
-        silent = self._silent_with(member)
+        silent = self._others_if_all_silent(member)
         if member in state.known_members:
-            out += self.clear(member, "it answered the round")
+            out += self.clear_suspicion(member, "it answered the round")
         state.round.reports[member] = report
-        if report.has_state and report.quorum_id is not None and self.learn(report.quorum_id, out):
+        if (
+            report.has_state
+            and report.quorum_id is not None
+            and self.note_adoption(report.quorum_id, out)
+        ):
             out += self._restate_round()
-        state.round.missing.pop(member, None)
+        state.round.unanswered.pop(member, None)
         if silent:
-            state.round.missing |= dict.fromkeys(silent)
+            state.round.unanswered |= dict.fromkeys(silent)
             state.round.deadline = now + state.config.heartbeat_timeout_s
             fields: dict[str, object] = {"round": str(state.round.id), "members": len(silent)}
             out.append(Log("all were silent; the others get as long to come back", fields))
@@ -240,17 +242,17 @@ class Reconfigurer:
         state.round.deadline = now + state.config.heartbeat_timeout_s
         out: list[Effect] = []
         # After a restart of the lighthouse, members still get their full timeout to reconnect.
-        waiting_on = {
-            m: None for m in state.round.missing if now < state.may_return_until.get(m, now)
+        still_expected = {
+            m: None for m in state.round.unanswered if now < state.return_deadlines.get(m, now)
         }
-        for member in [m for m in state.round.missing if m not in waiting_on]:
+        for member in [m for m in state.round.unanswered if m not in still_expected]:
             if member in state.suspects:
                 self._revise_cause(member, Cause.NO_READY)
                 continue
             timeout_s = state.config.heartbeat_timeout_s
             why = f"no answer to round {state.round.id} within {timeout_s:g} s"
             out += self._note_suspect(member, Cause.NO_READY, why)
-        state.round.missing = waiting_on
+        state.round.unanswered = still_expected
         return out + self.try_grant(now)
 
     def restate_round(self, now: float) -> list[Effect]:
@@ -262,10 +264,10 @@ class Reconfigurer:
         assert state.round is not None
         assert state.current is not None
         waiting_for = [m for m in state.current.member_ids if m not in state.round.reports]
-        state.round.missing = {m: None for m in waiting_for if m not in state.suspects}
+        state.round.unanswered = {m: None for m in waiting_for if m not in state.suspects}
         return self._notice(waiting_for, Cause.OUT_OF_STEP, "a round is open")
 
-    def _silent_with(self, member: MemberId) -> list[MemberId]:
+    def _others_if_all_silent(self, member: MemberId) -> list[MemberId]:
         """Return the other connected members if all members fell silent together, and else [].
 
         Such a silence means that the members' network or the lighthouse's has failed. Now that
@@ -278,10 +280,10 @@ class Reconfigurer:
         if len(state.suspects) + len(state.departed) < len(state.current.members):
             # Fast path: every answer gets here, so it must not iterate over the members.
             return []
-        here = [m for m in state.current.member_ids if m not in state.departed]
-        if any(state.suspects.get(m) is not Cause.SILENT for m in here):
+        staying = [m for m in state.current.member_ids if m not in state.departed]
+        if any(state.suspects.get(m) is not Cause.SILENT for m in staying):
             return []
-        return [m for m in here if m != member and self._roster.is_connected(m)]
+        return [m for m in staying if m != member and self._roster.is_connected(m)]
 
     def may_return(self) -> list[MemberId]:
         """Return the suspects of the current quorum that may still live.
@@ -305,7 +307,7 @@ class Reconfigurer:
         if (
             state.round is None
             or state.current is None
-            or state.round.missing
+            or state.round.unanswered
             or not state.current.members
         ):
             return []
@@ -320,12 +322,12 @@ class Reconfigurer:
         )
         match count_round(view):
             case Pending(why):
-                return self._say_waiting(why)
+                return self._tell_why_undecided(why)
             # Lost means that nobody holds the state, and `is_unused` that no step ever committed.
-            case Lost(is_unused) if is_unused:
+            case Lost(is_unused=True):
                 return self._abandon_founding()
             case Lost():
-                return self._say_waiting(way_out.waiting(state, now) or NOBODY_HOLDS)
+                return self._tell_why_undecided(way_out.waiting(state, now) or NOBODY_HOLDS)
             case Won(survivors):
                 out = self._judge_paths(survivors, now)
                 remaining = tuple(m for m in survivors if m not in state.suspects)
@@ -353,12 +355,12 @@ class Reconfigurer:
             out += self._note_suspect(member, Cause.BROKEN_PATH, why)
         return out
 
-    def _say_waiting(self, why: str) -> list[Effect]:
+    def _tell_why_undecided(self, why: str) -> list[Effect]:
         """Tell the members and joiners, once, why the round cannot be decided."""
         assert self._state.round is not None
-        if self._state.round.reported_why == why:
+        if self._state.round.why_undecided == why:
             return []
-        self._state.round.reported_why = why
+        self._state.round.why_undecided = why
         sends: list[Effect] = [
             *self._roster.send(Waiting(why), [*self._state.known_members, *self._joiners])
         ]
@@ -375,7 +377,7 @@ class Reconfigurer:
                 self._joiners[member] = None
                 state.note_gone(member.replica_id)
             else:
-                out += self._refuse(member, "its quorum was founded anew without it")
+                out += self._evict(member, "its quorum was founded anew without it")
         state.forget_quorums()
         state.history = ""
         return [*out, state.persist()]
@@ -401,7 +403,7 @@ class Reconfigurer:
         state.round = None
         state.is_founding = False
         state.proposals.clear()
-        state.wanted = None
+        state.latest_proposal = None
         suspects = dict(state.suspects)
         state.suspects.clear()
         # A restarted group is *relieved* of further steps once all older members have finished.
@@ -427,7 +429,7 @@ class Reconfigurer:
         out += self._leave_out(left_out, old, round_, suspects)
         took_ms = (now - round_.opened_at) * 1000
         # No step is lost, because a Grant never takes a committed step back.
-        state.went_on = f"others went on after {took_ms:.0f} ms, 0 steps lost"
+        state.how_others_went_on = f"others went on after {took_ms:.0f} ms, 0 steps lost"
         changed = of_quorum(
             EventKind.QUORUM_CHANGED,
             new,
@@ -435,7 +437,7 @@ class Reconfigurer:
             round_id=round_.id,
             step=resolution.step,
             action=resolution.action.name.lower(),
-            evidence=state.went_on,
+            evidence=state.how_others_went_on,
         )
         out.append(changed)
         return out + self.propose(now)
@@ -454,8 +456,10 @@ class Reconfigurer:
         evicted = []
         for member in left_out:
             report = round_.reports.get(member)
-            answered_none = report is not None and not report.has_state and member not in suspects
-            if answered_none and self._roster.is_connected(member):
+            answered_without_state = (
+                report is not None and not report.has_state and member not in suspects
+            )
+            if answered_without_state and self._roster.is_connected(member):
                 self._joiners[member] = None
                 self._state.note_gone(member.replica_id)
             elif not old.is_member(member) and member in self._joiners and member not in suspects:
@@ -470,7 +474,7 @@ class Reconfigurer:
         out: list[Effect] = []
         for member in evicted:
             why = self._why_left_out(member, suspects.get(member))
-            out += self._refuse(member, why)
+            out += self._evict(member, why)
         return out
 
     def _why_left_out(self, member: MemberId, cause: Cause | None) -> str:
@@ -482,7 +486,7 @@ class Reconfigurer:
                 return pause.why
         return "left out of the quorum that survived a failure"
 
-    def _refuse(self, member: MemberId, detail: str) -> list[Effect]:
+    def _evict(self, member: MemberId, detail: str) -> list[Effect]:
         return [
             of_member(EventKind.MEMBER_EVICTED, member, evidence=detail),
             *self.tell_evicted(member, detail),
@@ -505,7 +509,7 @@ class Reconfigurer:
 
     # ---- growing and leaving (G4, G5)
 
-    def learn(self, quorum_id: QuorumId, out: list[Effect]) -> bool:
+    def note_adoption(self, quorum_id: QuorumId, out: list[Effect]) -> bool:
         """Note that a member is in `quorum_id`. A proposal with that id becomes the current quorum.
 
         Returns whether the current quorum has changed. The effects are appended to `out`.
@@ -523,16 +527,18 @@ class Reconfigurer:
         state.is_founding = False
         # Any change that is still pending is proposed again under a new id, because the members
         # that have just entered never got the earlier proposal.
-        state.wanted = None
+        state.latest_proposal = None
         for other in [q for q in state.proposals if q <= quorum_id]:
             del state.proposals[other]
         for member in new.member_ids:
             self._joiners.pop(member, None)
-        told: list[Effect] = [of_quorum(EventKind.QUORUM_CHANGED, new, old)]
+        announcements: list[Effect] = [of_quorum(EventKind.QUORUM_CHANGED, new, old)]
         for member in [m for m in old.member_ids if not new.is_member(m)]:
             if member not in state.departed:
                 why = "at a step boundary, as asked"
-                told.append(of_member(EventKind.MEMBER_LEFT, member, quorum=old, evidence=why))
+                announcements.append(
+                    of_member(EventKind.MEMBER_LEFT, member, quorum=old, evidence=why)
+                )
             state.leaving.pop(member, None)
             state.suspects.pop(member, None)
             state.departed.pop(member, None)
@@ -541,9 +547,9 @@ class Reconfigurer:
             refusal = Refused(
                 RefusalCode.DRAINED, "the others went on without it, as was asked", member
             )
-            told += self._roster.send(refusal, [member])
+            announcements += self._roster.send(refusal, [member])
         # Persist first: the journal must list joiners as members before they get the state.
-        out += [state.persist(), *told]
+        out += [state.persist(), *announcements]
         return True
 
     def switch_joiners(self) -> list[Effect]:
@@ -559,9 +565,9 @@ class Reconfigurer:
 
     def next_deadline(self) -> float | None:
         """Return when to call `propose` for a proposal that was put off."""
-        if self._is_put_off:
+        if self._is_proposal_deferred:
             return self._propose_at
-        waits = (self.stays_until, self._awaits_joiners_until)
+        waits = (self.successor_deadline, self._joiners_deadline)
         return min((until for until in waits if until is not None), default=None)
 
     def propose(self, now: float) -> list[Effect]:
@@ -574,28 +580,28 @@ class Reconfigurer:
         """
         state = self._state
         current = state.current
-        self._is_put_off = False
-        if self.stays_until is not None and now >= self.stays_until:
-            self.stays_until = None
-        if self._awaits_joiners_until is not None and now >= self._awaits_joiners_until:
-            self._awaits_joiners_until = None
+        self._is_proposal_deferred = False
+        if self.successor_deadline is not None and now >= self.successor_deadline:
+            self.successor_deadline = None
+        if self._joiners_deadline is not None and now >= self._joiners_deadline:
+            self._joiners_deadline = None
         if not state.leaving:
             self._has_awaited_joiners = False
         if state.round is not None or current is None or not current.members:
             return []
-        # `state.wanted` is the newest proposal, if all current members were sent it.
-        if not (self._joiners or state.leaving or state.wanted or self.is_stopped):
+        if not (self._joiners or state.leaving or state.latest_proposal or self.is_stopped):
             return []
         if now < self._propose_at:
-            self._is_put_off = True
+            self._is_proposal_deferred = True
             return []
         members = self._next_members(current, now)
-        if len({m.replica_id for m in members}) < len(members):
+        has_a_group_twice = len({m.replica_id for m in members}) < len(members)
+        if has_a_group_twice:
             # An older incarnation of a joiner is still a member. The news of its death is on the
             # way.
             return []
-        wanted = state.wanted or current
-        if set(members) == set(wanted.member_ids):
+        latest = state.latest_proposal or current
+        if set(members) == set(latest.member_ids):
             return []
         # A current member hosts the new quorum's store, since a joiner's may not be up yet.
         store = next((m.store for m in current.members if m.id in members), current.store)
@@ -603,18 +609,18 @@ class Reconfigurer:
         self._propose_at = now + pause_s if pause_s >= PROPOSAL_PAUSE_MIN_S else 0.0
         new = state.new_quorum(members, store=store)
         state.proposals[new.id] = new
-        state.wanted = new
+        state.latest_proposal = new
         out: list[Effect] = [state.persist()]
         for change, links in self._roster.split_by_known(new, current, current.member_ids):
             out.append(Send(Proposal(new.id, change), links))
         return [*out, of_quorum(EventKind.QUORUM_PROPOSED, new, current)]
 
     def resend_proposal(self, member: MemberId) -> list[Effect]:
-        wanted = self._state.wanted
-        if wanted is None:
+        proposal = self._state.latest_proposal
+        if proposal is None:
             return []
-        groups = self._roster.split_by_known(wanted, self._state.current, [member])
-        return [Send(Proposal(wanted.id, change), links) for change, links in groups]
+        groups = self._roster.split_by_known(proposal, self._state.current, [member])
+        return [Send(Proposal(proposal.id, change), links) for change, links in groups]
 
     def stop(self) -> None:
         """Make every member leave, including any that is just joining, and admit no new ones."""
@@ -639,40 +645,40 @@ class Reconfigurer:
         # No joiner can come if there is none, or if each one either runs another release of
         # Everstep (`kept_out_for`) or has stopped trying to join (`stays_out_for`).
         if all(peer.kept_out_for or peer.heartbeat.stays_out_for for peer in waiting):
-            return self.stays_until is not None
+            return self.successor_deadline is not None
         # A joiner is connected but not ready, and may hang. So it gets a single short wait.
         if not self._has_awaited_joiners:
             self._has_awaited_joiners = True
-            self._awaits_joiners_until = now + leaving.patience_s(self._state)
-        return self._awaits_joiners_until is not None
+            self._joiners_deadline = now + leaving.patience_s(self._state)
+        return self._joiners_deadline is not None
 
-    def await_no_joiner(self) -> None:
+    def stop_awaiting_joiners(self) -> None:
         """Keep the leavers from waiting for joiners, since they have waited for a slow member.
 
         That member is evicted and becomes a joiner, and must not get a second wait.
         """
         self._has_awaited_joiners = True
-        self._awaits_joiners_until = None
+        self._joiners_deadline = None
 
-    def _runs_release(self, joiner: Peer, of_members: tuple[str, ...] | None) -> bool:
-        return joiner.hello.releases == of_members
+    def _runs_release(self, joiner: Peer, job_releases: tuple[str, ...] | None) -> bool:
+        return joiner.hello.releases == job_releases
 
     def _members_to_add(self, current: Quorum) -> dict[MemberId, Member]:
         """Return the joiners that can be proposed now."""
         added = {}
-        of_members = releases.of_job(self._state)
+        job_releases = releases.of_job(self._state)
         for member in self._joiners:
             peer = self._roster.of(member)
-            is_out = (
+            is_kept_out = (
                 member in self._state.suspects
                 or self._state.paths.pause_of(member.replica_id) is not None
             )
-            if peer is None or peer.link is None or is_out or current.is_member(member):
+            if peer is None or peer.link is None or is_kept_out or current.is_member(member):
                 continue
-            if not self._runs_release(peer, of_members):
+            if not self._runs_release(peer, job_releases):
                 continue
             # A joiner whose script still computes was left out, and has not noticed that yet.
             # One that is *away* has failed in a try to join, and must not be let in again yet.
-            if not is_of_the_script(peer.heartbeat) and not peer.is_away:
+            if not is_running_script(peer.heartbeat) and not peer.is_away:
                 added[member] = self._state.ending.as_joiner(peer.address)
         return added

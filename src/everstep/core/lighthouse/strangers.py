@@ -17,14 +17,8 @@ to a group that joined later. So a lighthouse that has lost its record first wai
 If a member does hold it, the served state and the strangers' are *rivals*, and the operator chooses
 between them.
 
-A *Hello* is the first message of a process on a new connection. These parts of JobState are used:
-
-- `issued` is the branch of all quorums that the record has issued, proposed ones included.
-- `closed` has the branches whose state is obsolete.
-- `missed` has the groups that may hold state outside of the current quorum. `miss` adds one.
-- `gone` has the groups that certainly hold no state.
-- `is_clueless` means that the lighthouse does not know which groups may hold state.
-- `gives_up` means that the operator has given up the members' state, and no new history has begun.
+In JobState, `issued` is the branch of all quorums that the record has issued, and `missed` has the
+groups that may hold state outside of the current quorum.
 """
 
 import msgspec
@@ -65,10 +59,10 @@ class _UnseenState(msgspec.Struct):
 class Strangers:
     """Judges every Hello before admission.py places its sender. Changes the shared JobState."""
 
-    def __init__(self, state: JobState, changes: Reconfigurer) -> None:
+    def __init__(self, state: JobState, reconfigurer: Reconfigurer) -> None:
         self._state = state
         self._roster = state.roster
-        self._changes = changes
+        self._reconfigurer = reconfigurer
         # The operator started a new history while absent groups might still have held state.
         # That state stays given up until the job ends.
         self._given_up_unseen: _UnseenState | None = None
@@ -138,10 +132,10 @@ class Strangers:
     def _is_obsolete(self, hello: Hello, branch: Branch) -> bool:
         """Return whether the job has finished with this state, or it was given up or saved."""
         state = self._state
-        if any(closed.continues(branch) for closed in state.closed):
+        if any(obsolete.continues(branch) for obsolete in state.obsolete_branches):
             return True
         is_known = state.has_issued(hello.lighthouse, branch.newest)
-        if state.gives_up and (is_known or self._has_operator_given_up):
+        if state.is_state_given_up and (is_known or self._has_operator_given_up):
             return True
         if not is_known:
             unseen = self._given_up_unseen
@@ -167,7 +161,7 @@ class Strangers:
         """Refuse a process whose state is obsolete. It ends, or joins again without state."""
         state = self._state
         member = hello.report.member
-        if state.gives_up:
+        if state.is_state_given_up:
             return Refused(RefusalCode.JOB_ENDED, GIVEN_UP), []
         if state.current is None and (state.ended or not state.joiners):
             # If it went on under a new incarnation, it would found a history with stale weights.
@@ -207,7 +201,7 @@ class Strangers:
             return []
         why = f"{hello.report.member} knows quorum {newest}, which the journal never had"
         for member in state.known_members:
-            state.miss(member.replica_id, now, served)
+            state.note_missed(member.replica_id, now, served)
         closing = self._close_links("the lighthouse's journal is out of date: say Hello again")
         state.forget_quorums()
         state.history = ""
@@ -219,8 +213,7 @@ class Strangers:
         newest = hello.report.newest
         if newest is None or state.has_issued(hello.lighthouse, newest):
             return False
-        # `counter` is the highest quorum id in the record as it was loaded, or in a Hello since.
-        return hello.lighthouse != state.lighthouse or newest > state.counter
+        return hello.lighthouse != state.lighthouse or newest > state.highest_id_seen
 
     def _miss_peers_of(self, hello: Hello, now: float) -> list[Effect]:
         """Wait for the peers of a process without state, if the record lacks its last quorum.
@@ -228,10 +221,10 @@ class Strangers:
         Those peers may still hold the state of that quorum.
         """
         state = self._state
-        if not self._names_unknown_quorum(hello) or state.gives_up or state.has_holder():
+        if not self._names_unknown_quorum(hello) or state.is_state_given_up or state.has_holder():
             return []
         others = (name for name in hello.peers if name != hello.report.member.replica_id)
-        are_new = [state.miss(name, now, None) for name in others]
+        are_new = [state.note_missed(name, now, None) for name in others]
         return [state.persist()] if any(are_new) else []
 
     def _advance_ids_past(self, hello: Hello) -> None:
@@ -243,9 +236,9 @@ class Strangers:
         newest = hello.report.newest or QuorumId(0, 0)
         is_ours = hello.lighthouse == state.lighthouse
         if is_ours:
-            state.counter = max(state.counter, newest)
+            state.highest_id_seen = max(state.highest_id_seen, newest)
         is_ahead = newest > QuorumId(state.epoch, state.seq if is_ours else 0)
-        rounds = state.rounds if is_ours else 0
+        rounds = state.rounds_opened if is_ours else 0
         if is_ahead or (hello.round.epoch, hello.round.n) > (state.epoch, rounds):
             state.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
 
@@ -261,7 +254,7 @@ class Strangers:
         for member in state.known_members:
             state.detector.forget(member)
         state.joiners.clear()
-        state.may_return_until.clear()
+        state.return_deadlines.clear()
         return out
 
     # ---- strangers
@@ -281,9 +274,9 @@ class Strangers:
         if state.ended:
             state.ended = False
             state.history = ""
-        state.is_clueless = False
+        state.are_holders_unknown = False
         peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
-        are_new = [state.miss(group, now, branch) for group in (name, *peers)]
+        are_new = [state.note_missed(group, now, branch) for group in (name, *peers)]
         # `miss` leaves an existing entry as it is, but this group's branch may have changed.
         state.missed[name] = Missed(now, branch)
         return [state.persist(), *out] if any(are_new) else out
@@ -297,7 +290,7 @@ class Strangers:
         self._last_checked_quorum = quorum_id
         if state.ended:
             self._given_up_unseen = None
-        past = list(state.closed)
+        past = list(state.obsolete_branches)
         if state.served is not None and state.missed and state.has_holder():
             past.append(state.served)
         for name, missed in list(state.missed.items()):
@@ -360,7 +353,7 @@ class Strangers:
     def _are_all_members_overdue(self, now: float) -> bool:
         """Return whether every member in the record has missed its deadline to reconnect."""
         state = self._state
-        deadlines = [state.may_return_until.get(member) for member in state.known_members]
+        deadlines = [state.return_deadlines.get(member) for member in state.known_members]
         return all(deadline is not None and now >= deadline for deadline in deadlines)
 
     def _is_complete(self, quorum: Quorum, branch: Branch, now: float) -> bool:
@@ -373,7 +366,7 @@ class Strangers:
             stranger = state.strangers.get(member.replica_id)
             is_here = stranger is not None and stranger.is_here(now)
             if not is_here and member.replica_id not in state.gone:
-                state.miss(member.replica_id, now, branch)
+                state.note_missed(member.replica_id, now, branch)
                 return False
         return True
 
@@ -389,7 +382,9 @@ class Strangers:
         out: list[Effect] = []
         # Joiners get new incarnations, since the lost part of the record may have used theirs.
         for joiner in state.joiners:
-            out += self._changes.tell_evicted(joiner, "the lighthouse takes over a running job")
+            out += self._reconfigurer.tell_evicted(
+                joiner, "the lighthouse takes over a running job"
+            )
         out += self._close_links("the lighthouse takes over a running job: say Hello again")
         for hello in hellos:
             self._advance_ids_past(hello)
@@ -468,33 +463,33 @@ class Strangers:
         assert kept is not None
         for stranger in state.strangers.values():
             if not kept.continues(stranger.branch) and not stranger.branch.continues(kept):
-                # The rival may adopt a proposal before its next Hello, so that id is closed too.
+                # The rival may adopt a proposal before its next Hello, so that id is marked too.
                 newest = stranger.hello.report.newest or stranger.branch.newest
-                state.close(msgspec.structs.replace(stranger.branch, newest=newest))
+                state.mark_obsolete(msgspec.structs.replace(stranger.branch, newest=newest))
         out: list[Effect] = [Log("state chosen", {"group": group, "history": kept.history})]
         state.strangers = {n: s for n, s in state.strangers.items() if kept.continues(s.branch)}
         state.missed.clear()
         if chosen is None:
             return [state.persist(), *out]
-        state.close(state.issued)
+        state.mark_obsolete(state.issued)
         return out + self._take_over(kept, now)
 
     def give_all_up(self) -> None:
         """Mark all existing state as obsolete, since the operator starts a new history."""
         state = self._state
         self._has_operator_given_up = True
-        if state.is_clueless or state.missed:
+        if state.are_holders_unknown or state.missed:
             self._given_up_unseen = _UnseenState(
-                missed=None if state.is_clueless else frozenset(state.missed),
+                missed=None if state.are_holders_unknown else frozenset(state.missed),
                 started_anew={joiner.replica_id for joiner in state.joiners},
             )
         branches = [state.issued, *(missed.branch for missed in state.missed.values())]
         branches += [stranger.branch for stranger in state.strangers.values()]
         for branch in dict.fromkeys(filter(None, branches)):
-            state.close(branch.whole_history())
+            state.mark_obsolete(branch.whole_history())
         state.strangers.clear()
         state.missed.clear()
-        state.is_clueless = False
+        state.are_holders_unknown = False
 
 
 def _branch_of(hello: Hello) -> Branch | None:

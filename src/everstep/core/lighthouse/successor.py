@@ -51,5 +51,5 @@ class Successor(LighthouseMachine):
         self._workers.without_agent.discard(member)
         # Extend the wait only if the member is still awaited. The failure detector stops watching
         # a member once it suspects it of being dead.
-        if member in state.may_return_until and self._detector.is_watched(member):
+        if member in state.return_deadlines and self._detector.is_watched(member):
             state.expect_back(member, state.began_at + self._config.return_timeout_s)

@@ -12,7 +12,7 @@ from everstep.core.commands import everstep_command
 from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobConfig, JobState
 from everstep.core.types import MemberId
 
-NAMED_MAX = 8
+LISTED_NAMES_MAX = 8
 DAY_S = 86_400
 JUST_BEGUN = "the lighthouse has just started or moved, and waits to hear from the groups"
 NOTHING_YET = "nothing yet; a group that lives connects again within seconds"
@@ -37,21 +37,20 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
         return missed
     if state.round is None:
         return {}
-    # A failure round is open. `reports` has the members' answers so far, and `round.missing` has
-    # the members whose answers the round still waits for.
     reports = state.round.reports
-    # This is true if a member that has answered holds the training state.
-    is_held = any(report.has_state for report in reports.values())
+    has_holder_answered = any(report.has_state for report in reports.values())
     missed = {}
     for member in state.known_members:
         cause = state.suspects.get(member)
         if member in reports or member in state.joiners or cause in KNOWN_DEAD:
             continue
-        if _has_started_anew(state, member) or (is_held and member not in state.round.missing):
+        if _has_started_anew(state, member) or (
+            has_holder_answered and member not in state.round.unanswered
+        ):
             continue
         # A member is missed if it has not connected since the lighthouse began, or if it seems to
         # have failed and all others have answered the failure round.
-        if member in state.may_return_until or (cause is not None and not state.round.missing):
+        if member in state.return_deadlines or (cause is not None and not state.round.unanswered):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
             # A stuck member still sends heartbeats, so it is missed since the round opened.
@@ -81,9 +80,8 @@ def has_just_begun(state: JobState, now: float) -> bool:
         # The epoch grows with each start of the lighthouse. In epoch 1 nothing was loaded from the
         # journal, so only strangers can show that there was an earlier lighthouse.
         is_successor = state.epoch > 1 or bool(state.strangers)
-        # `is_clueless` means that the lighthouse does not know which groups may hold state.
-        return state.is_clueless or (is_successor and bool(missed_groups(state, now)))
-    is_anybody_unheard = any(member in state.may_return_until for member in state.known_members)
+        return state.are_holders_unknown or (is_successor and bool(missed_groups(state, now)))
+    is_anybody_unheard = any(member in state.return_deadlines for member in state.known_members)
     return is_anybody_unheard and (bool(missed_groups(state, now)) or not state.roster.groups)
 
 
@@ -130,7 +128,7 @@ def how_to_begin_anew(config: JobConfig) -> str:
 
 def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
     """Return the sentences that name each state, and the command that keeps it."""
-    states = [_described(config, rival) for rival in rivals]
+    states = [_describe_rival(config, rival) for rival in rivals]
     return (
         f"the job has {len(rivals)} states, and none is overwritten until you choose the one to "
         f"keep: {'; '.join(states)}. The other groups then take it over. "
@@ -138,7 +136,7 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
     )
 
 
-def _described(config: JobConfig, rival: Rival) -> str:
+def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
     if not rival.groups:
         return f"that of other processes with the same names has reached step {rival.step:,}"
@@ -152,8 +150,8 @@ def _command(config: JobConfig, name: str, *arguments: str) -> str:
 
 
 def _listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    return ", ".join(names[:NAMED_MAX]) + more
+    more = f" and {len(names) - LISTED_NAMES_MAX} more" if len(names) > LISTED_NAMES_MAX else ""
+    return ", ".join(names[:LISTED_NAMES_MAX]) + more
 
 
 def _time_of_day(config: JobConfig, instant: float) -> str:

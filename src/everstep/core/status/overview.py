@@ -132,7 +132,7 @@ def overview(
         "quorum": str(state.current.id) if state.current else None,
         "members": sorted(rows, key=lambda row: str(row["replica_id"])),
         "quorum_members": [str(m) for m in state.current.member_ids] if state.current else [],
-        "proposal": str(state.wanted.id) if state.wanted else None,
+        "proposal": str(state.latest_proposal.id) if state.latest_proposal else None,
         "round": str(state.round.id) if state.round else None,
         "failures": state.failures,
         "ended": state.ended,
