@@ -67,7 +67,10 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
     if faults:
         return Finding(KEEPS_STEPS, False, _some(faults))
     totals = sum(failure.is_total for failure in records.failures)
-    return Finding(KEEPS_STEPS, True, f"{lost} steps were lost in {totals} failures of all nodes")
+    detail = f"in {len(records.failures) - totals} of {len(records.failures)} failures a node lived"
+    if totals:
+        detail += f"; when none did, the job went back by {lost} steps in all"
+    return Finding(KEEPS_STEPS, True, detail)
 
 
 def equal_weights(parts: list[History]) -> Finding:
