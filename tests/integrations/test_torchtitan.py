@@ -47,7 +47,7 @@ TRAIN = (
     ON_THE_CPU
     + """
 import hashlib, json, os, signal
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.dataloader import ParallelAwareDataloader
@@ -70,9 +70,9 @@ class Counting(torch.utils.data.IterableDataset):
 class Loader(ParallelAwareDataloader):
     @dataclass(kw_only=True, slots=True)
     class Config(ParallelAwareDataloader.Config):
-        pass
+        epochs: int = 2
     def __init__(self, config, *, dp_world_size, dp_rank, local_batch_size, snapshot_every_n_steps, **_):
-        starts = [*range(480), *range(480)][dp_rank::dp_world_size]
+        starts = (config.epochs * [*range(480)])[dp_rank::dp_world_size]
         more = {"batch_size": local_batch_size, "snapshot_every_n_steps": snapshot_every_n_steps}
         super().__init__(Counting(starts), dp_rank, dp_world_size, **more)
 
@@ -133,6 +133,30 @@ def tiny():
     )
 """
 )
+# The group that has died ends the training, 20 steps after it has first contributed again.
+UNTIL_IT_IS_BACK = """
+class Returning(Watched):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Watched.Config):
+        pass
+    def write(self, **what):
+        counts = self._manager.participating_rank() is not None
+        super().write(**what, counts=counts, shard=os.environ["RANK"])
+        is_back = counts and self.step > self.config.dies_at and "step" in what
+        last = Path(self.config.dump_folder, "last step")
+        if is_back and (os.environ["REPLICA_GROUP_ID"], os.environ["RANK"]) == ("1", "0") and not last.exists():
+            last.with_name("draft").write_text(str(self.step + 20))
+            last.with_name("draft").rename(last)
+    def should_continue_training(self):
+        goes_on = super().should_continue_training()
+        last = Path(self.config.dump_folder, "last step")
+        return goes_on and not (last.exists() and self.step >= int(last.read_text()))
+
+def returning():
+    config = tiny()
+    config.training.steps = config.dataloader.epochs = 10_000
+    return Returning.Config(**{it.name: getattr(config, it.name) for it in fields(config)})
+"""
 SMALL_EXAMPLE = (
     ON_THE_CPU
     + """
@@ -261,6 +285,27 @@ def test_groups_of_two_ranks_train_one_sharded_model_through_a_kill(
     ]  # its part of the data is the dead one's for a step more
     drawn = [number for own in steps for line in own for number in line["samples"]]
     assert len(set(drawn)) == len(drawn), "no sample comes twice"
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_group_that_returns_runs_along_while_the_other_trains_on(
+    spawn: Spawner, tmp_path: Path, ranks: int
+) -> None:
+    options = ["--replica-groups", "2", "--nproc-per-node", str(ranks), "--max-restarts", "1"]
+    options += [script(tmp_path, TRAIN + UNTIL_IT_IS_BACK), *OURS[:-1], "script.returning"]
+    options += ["--dump-folder", str(tmp_path), "--dies-at", "5"]
+    options += ["--parallelism.spmd-backend", "partial_dtensor"] if ranks > 1 else []
+    agent = start_agent(spawn, tmp_path, *options, OMP_NUM_THREADS="1", EVERSTEP_JOIN=None)
+    assert agent.wait(2 * DEADLINE_S) == 0, agent.output()
+    stayed, returned = told(tmp_path, "step")
+    last_step = int((tmp_path / "last step").read_text())
+    assert stayed[-1]["step"] == returned[-1]["step"] == last_step
+    assert not all(line["counts"] for line in returned)
+    after = {(it["step"], it["shard"]): (it["digest"], it["lr"]) for it in stayed}
+    assert len(after) == last_step * ranks
+    for line in returned:
+        if line["counts"]:
+            assert (line["digest"], line["lr"]) == after[line["step"], line["shard"]]
 
 
 def test_the_example_learns_through_a_kill(spawn: Spawner, tmp_path: Path) -> None:
