@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from everstep.errors import ConfigError
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.support.processes import Spawner
@@ -137,9 +138,19 @@ def test_killed_while_a_group_joins_the_lighthouse_loses_nothing(
         job.until(lambda: not lighthouse.is_alive(), "the lighthouse dies")
         job.start_lighthouse()
         job.until(lambda: all(m.participants == 3 for m in job.living()), "all three train")
+        # After a Switch they do so without the lighthouse, which is to be asked at the end.
+        job.until(lambda: knows_the_job(job), "the lighthouse has heard of them")
         job.stop()
         assert_nothing_lost(veterans)
         assert not job.violations()
+
+
+def knows_the_job(job: OutageJob) -> bool:
+    try:
+        job.events()
+    except ConfigError:
+        return False
+    return True
 
 
 @pytest.mark.soak

@@ -230,6 +230,35 @@ def test_a_group_of_several_ranks_runs_along(is_sharded):
     assert_ran_along(lives)
 
 
+def with_a_state_dict_that_needs_all_ranks(run):
+    """So has a sharded model of torchtitan, which gathers a fused weight before it splits it."""
+    calls = []
+
+    def gathered():
+        calls.append(len(run.life.steps))
+        return {}
+
+    run.manager.register_state_dict_fn("gathered", lambda _: None, gathered)
+    # The first rank has little to fetch, so its sweeps end before those of the second one.
+    net = mlp(8 if torch.distributed.get_rank() == 0 else 4 * WIDE)
+    model = es.DistributedDataParallel(run.manager, net, ranks="parts")
+    optimizer = es.Optimizer(run.manager, torch.optim.AdamW(net.parameters()))
+    while run.manager.current_step() < run.end:
+        run.note(make_step(model, optimizer, run.batch(4, 8)))
+    return calls
+
+
+@pytest.mark.soak
+def test_the_ranks_of_a_group_call_state_dict_at_the_same_points():
+    on = Processes(ranks=2, has_process_group=True)
+    first, second, returned, its_second = with_a_return(
+        with_a_state_dict_that_needs_all_ranks, on=on
+    )
+    assert returned.steps_along
+    assert first.seen == second.seen
+    assert returned.seen == its_second.seen
+
+
 # ---- where a group enters
 
 

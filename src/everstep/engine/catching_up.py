@@ -204,11 +204,14 @@ class CatchUp:
         assert begun.quorum_id is not None
         sweep = self._progress.sweep
         self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
-        if sweep is None or begun.partial[begun.rank] is not Standing.FETCHING:
+        if begun.partial[begun.rank] is not Standing.FETCHING:
             return
-        pieces = Pieces(
-            self._state.save(), roles_of(self._comparison), sweep.remaining_chunks, must_fit=False
-        )
+        # `state_dict()` may be a collective, so a rank whose sweeps are over calls it too.
+        own_state = self._state.save()
+        if sweep is None:
+            return
+        roles = roles_of(self._comparison)
+        pieces = Pieces(own_state, roles, sweep.remaining_chunks, must_fit=False)
         key = loan_key(begun.quorum_id, begun.attempt_id, Moment.PASS)
         fetch = BackgroundFetch(self._read(donor_address, key, pieces)).start()
         self._background_fetch = pieces, fetch

@@ -72,11 +72,25 @@ class FirstWeights:
     def before_joining(self) -> None:
         """Fetch the state now, if the job is running and the state exceeds SMALL_STATE_BYTES."""
         self.stop_watching()
-        if self._has_tried or not self._ask_for_donor().addresses:
+        may_fetch = not self._has_tried and bool(self._ask_for_donor().addresses)
+        # `state_dict()` may be a collective, so all ranks of the group call it, or none.
+        if not self._holds_on_any_rank(may_fetch):
             return
         own_state = self._state.save()
-        if _bytes_in(own_state) > SMALL_STATE_BYTES:
+        if may_fetch and _bytes_in(own_state) > SMALL_STATE_BYTES:
             self._fetch(own_state)
+
+    def _holds_on_any_rank(self, condition: bool) -> bool:
+        siblings = self._presence.siblings
+        if siblings is None:
+            return condition
+
+        def end_if_drained() -> None:
+            if self._presence.replica.has_left:
+                raise GroupDrained
+
+        answers = siblings.gather(bytes([condition]), end_if_drained, name="first weights")
+        return bytes([True]) in answers
 
     @untraced
     def _before_forward(self, module: torch.nn.Module, _: object) -> None:

@@ -149,6 +149,8 @@ class Recovery:
         # The step of the checkpoint that was read. It is reset to None once the machine knows it.
         self._checkpoint_step: int | None = None
         self._is_state_checked = False
+        # The steps that this rank has seen commit. All ranks of a group count alike.
+        self.steps_committed = 0
         state.ranks = RankExchange(presence)
 
     # ---- disk
@@ -160,10 +162,10 @@ class Recovery:
     def save_if_due(self) -> None:
         """Write a checkpoint if one is asked for. Call this between two steps.
 
-        Once, early in the training, this also checks that the state can be saved and sent.
+        Once, early in the training, this also checks that the state can be saved and sent. All
+        ranks of a group do so after the same step, since `state_dict()` may be a collective.
         """
-        steps = self._presence.replica.stopwatch.steps
-        if not self._is_state_checked and steps >= CHECK_AFTER_STEPS:
+        if not self._is_state_checked and self.steps_committed >= CHECK_AFTER_STEPS:
             self._is_state_checked = True
             if self._presence.replica.lighthouse or self._state.has_checkpointer:
                 self._state.check()

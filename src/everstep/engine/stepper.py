@@ -620,6 +620,8 @@ class Stepper:
         own_outcome = Outcome(is_committed, step, why, saves, lets_in, is_state_requested)
         outcome = self._presence.agree_on_outcome(own_outcome)
         self.along.step_ended(outcome)
+        if outcome.committed:
+            self.recovery.steps_committed += 1
         contributions = self.contributions if outcome.committed else Contributions()
         first_header = self._attempt.headers[0]
         self._journal.clear()

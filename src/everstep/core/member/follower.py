@@ -196,7 +196,8 @@ class Follower(ReplicaState):
 
     def _adopt_view(self, view: View) -> list[Effect]:
         """Take over the leader's state. Abort the collectives if the leader has aborted its own."""
-        if view.lineage is not None and view.lineage.step == self.step + 1:
+        had_state = self.lineage is not None
+        if had_state and view.lineage is not None and view.lineage.step == self.step + 1:
             self.stopwatch.steps += 1
         gets_state = self.lineage is None and view.lineage is not None
         has_fetched = self._has_reported(StateRecovered, view.quorum_id)
