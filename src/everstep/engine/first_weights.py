@@ -90,6 +90,7 @@ class FirstWeights:
                 raise GroupDrained
 
         answers = siblings.gather(bytes([condition]), end_if_drained, name="first weights")
+        self._presence.timekeeper.mark(Activity.STARTING)
         return bytes([True]) in answers
 
     @untraced

@@ -19,7 +19,7 @@ import collections
 import contextlib
 import itertools
 import logging
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 from typing import Any, NamedTuple
 
 import torch
@@ -121,7 +121,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if len(dataset) == 0:
             raise ConfigError("the dataset is empty")
         if shard is not None:
-            if not isinstance(shard, Sequence) or len(shard) != 2:
+            if len(shard) != 2:
                 raise ConfigError(f"shard={shard!r} must be a pair, such as (0, 2)")
             check_count("the number of shards", shard[1], 1, 1 << 20)
             check_count("shard", shard[0], 0, shard[1] - 1)
