@@ -161,7 +161,7 @@ def test_a_dead_workers_last_batch_counts_if_the_others_say_so(run, contributors
     run.step("w5", "w6", "ab", contributors=contributors, samples=[1])
     run.write(Batch(run.now + 0.1, "c", 1, "w5", [9], 100))
     records = read(run.folder)
-    assert batches_of(history_of(records.steps).line, records)[-1] == batches
+    assert batches_of(history_of(records.steps).main_line, records)[-1] == batches
 
 
 def test_a_line_that_a_kill_has_cut_short_is_left_out(run):

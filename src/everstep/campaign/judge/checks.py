@@ -1,9 +1,7 @@
 """The rules that judge a campaign. Each function checks one claim, and says what it has found.
 
-A *replay* trains on the job's recorded batches again, without failures. A History (history.py) has
-the job's committed steps. Its `heads` are those that were the newest at their time, including lost
-ones. Its `line` has those that led to the final weights. Its `strays` are steps after which some
-workers had other weights than the rest.
+A History (history.py) has the job's committed steps. Its `heads` are those that were the newest at
+their time, including lost ones. A replay trains on the job's batches again, without failures.
 """
 
 import collections
@@ -25,6 +23,7 @@ LOSS_MARGIN = 0.02
 # roles within a job change: one worker saves the checkpoints, and one launcher leads the others.
 GROWTH_MAX = 1.5
 DESCRIPTORS_SLACK = 16
+FAULTS_SHOWN = 3
 
 
 @dataclasses.dataclass(frozen=True)
@@ -48,7 +47,7 @@ RESULTS = (EQUAL_WEIGHTS, SAMPLES_ONCE, REPLAYS)
 
 def recovers(records: Records) -> Finding:
     if records.troubles:
-        return Finding(RECOVERS, False, _some([trouble.what for trouble in records.troubles]))
+        return Finding(RECOVERS, False, _summarize([trouble.what for trouble in records.troubles]))
     return Finding(RECOVERS, True, f"from {len(records.failures)} failures")
 
 
@@ -56,19 +55,19 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
     faults = []
     for number, (failure, cost) in enumerate(zip(records.failures, costs, strict=False), start=1):
         name = f"failure {number} ({failure.kind})"
+        has_lost_all_steps = cost.steps_lost >= cost.step
         if cost.steps_lost and not failure.is_total:
             faults.append(f"{name} has lost {cost.steps_lost} steps")
-        # `cost.step` is the step that the job had reached, so here all its steps were lost.
-        elif cost.steps_lost >= cost.step and failure.has_checkpoint:
+        elif has_lost_all_steps and failure.has_checkpoint:
             faults.append(f"after {name} the job began at step 0, and not at a checkpoint")
     lost = sum(cost.steps_lost for cost in costs)
     if unexplained := steps_lost(history.heads) - lost:
         faults.append(f"{unexplained} steps were lost before the first failure")
     if faults:
-        return Finding(KEEPS_STEPS, False, _some(faults))
-    totals = sum(failure.is_total for failure in records.failures)
-    detail = f"in {len(records.failures) - totals} of {len(records.failures)} failures a node lived"
-    if totals:
+        return Finding(KEEPS_STEPS, False, _summarize(faults))
+    total_failures = sum(failure.is_total for failure in records.failures)
+    detail = f"in {len(records.failures) - total_failures} of {len(records.failures)} failures a node lived"
+    if total_failures:
         detail += f"; when none did, the job went back by {lost} steps in all"
     return Finding(KEEPS_STEPS, True, detail)
 
@@ -77,25 +76,29 @@ def equal_weights(parts: list[History]) -> Finding:
     """`parts` has one History for each part of a sharded model, or one for a whole model."""
     faults = []
     for history in parts:
-        for commit in history.strays:
+        for commit in history.diverged:
             nodes = " and ".join(sorted({step.node for step in commit.steps}))
             faults.append(f"{nodes} had other weights after step {commit.number}")
         faults += [
             f"step {commit.number} began with weights that the job never had"
             for commit in history.heads
-            if commit.is_from_nowhere
+            if commit.has_unknown_origin
         ]
     if faults:
-        return Finding(EQUAL_WEIGHTS, False, _some(faults))
-    return Finding(EQUAL_WEIGHTS, True, f"after each of {len(parts[0].line)} steps")
+        return Finding(EQUAL_WEIGHTS, False, _summarize(faults))
+    return Finding(EQUAL_WEIGHTS, True, f"after each of {len(parts[0].main_line)} steps")
 
 
 def samples_once(batches: list[list[list[int]]], dataset_size: int) -> Finding:
-    """Check that by the end of each epoch all samples have come, and before it none came again."""
+    """Check that each epoch has every sample exactly once. Epochs may overlap at their ends.
+
+    `batches` has for each step a list of batches, each of which is a list of sample indices.
+    """
     stream = [sample for of_step in batches for batch in of_step for sample in batch]
     if not stream:
         return Finding(SAMPLES_ONCE, None, "the script does not call note_batch()")
-    overlap = OVERLAP_STEPS * max(sum(map(len, of_step)) for of_step in batches)
+    samples_per_step = max(sum(map(len, of_step)) for of_step in batches)
+    overlap = OVERLAP_STEPS * samples_per_step
     counts: collections.Counter[int] = collections.Counter()
     repeated = set()
     skipped: set[int] = set()
@@ -105,7 +108,8 @@ def samples_once(batches: list[list[list[int]]], dataset_size: int) -> Finding:
         if offset == 0:
             skipped.update(it for it in range(dataset_size) if counts[it] < epochs)
         # A sample may come again at most `overlap` samples before its next epoch begins.
-        if position + overlap < counts[sample] * dataset_size:
+        next_epoch_start = counts[sample] * dataset_size
+        if position + overlap < next_epoch_start:
             repeated.add(sample)
         counts[sample] += 1
     if repeated or skipped:
@@ -122,7 +126,7 @@ def replays(errors: dict[int, float]) -> Finding:
     wrong = [number for number, error in errors.items() if not error <= REPLAY_ERROR_MAX]
     if wrong:
         faults = [f"off by {errors[number]:.1e} at step {number}" for number in wrong]
-        return Finding(REPLAYS, False, _some(faults))
+        return Finding(REPLAYS, False, _summarize(faults))
     detail = f"off by at most {max(errors.values()):.1e} in {len(errors)} comparisons"
     return Finding(REPLAYS, True, f"{detail}, up to step {max(errors)}")
 
@@ -135,33 +139,37 @@ def learns(losses: list[float], undisturbed: list[list[float]]) -> Finding:
     """
     if not losses or not undisturbed:
         return Finding(LEARNS, None, "it needs --replay and note_batch(), and comes at the end")
-    others = sorted(run[-1] for run in undisturbed)
-    margin = max(others[-1] - others[0], LOSS_MARGIN * abs(statistics.mean(others)))
-    holds = others[0] - margin <= losses[-1] <= others[-1] + margin
-    theirs = ", ".join(f"{loss:.3f}" for loss in others)
-    return Finding(LEARNS, holds, f"{losses[-1]:.3f}; undisturbed {theirs}")
+    final_loss = losses[-1]
+    references = sorted(run[-1] for run in undisturbed)
+    lowest = references[0]
+    highest = references[-1]
+    margin = max(highest - lowest, LOSS_MARGIN * abs(statistics.mean(references)))
+    holds = lowest - margin <= final_loss <= highest + margin
+    listed = ", ".join(f"{loss:.3f}" for loss in references)
+    return Finding(LEARNS, holds, f"{final_loss:.3f}; undisturbed {listed}")
 
 
 def no_leak(usages: list[Usage]) -> Finding:
-    lives: dict[tuple[str, int], list[Usage]] = {}
+    by_process: dict[tuple[str, int], list[Usage]] = {}
     for usage in usages:
-        lives.setdefault((usage.node, usage.pid), []).append(usage)
+        by_process.setdefault((usage.node, usage.pid), []).append(usage)
+    first_of_each = [measurements[0] for measurements in by_process.values()]
     faults = []
-    for life in lives.values():
-        role = life[-1].role
-        # The baseline is the first measurement of each process that began in this role. If none
-        # did, it is this process's own first measurement.
-        firsts = [other[0] for other in lives.values() if other[0].role == role] or life[:1]
+    for measurements in by_process.values():
+        first = measurements[0]
+        role = measurements[-1].role
+        # Compare with the processes that began in this role. If none did, use this process alone.
+        baselines = [usage for usage in first_of_each if usage.role == role] or [first]
         # Take the lower of the last two measurements, so that a brief peak is not a leak.
-        megabytes = min(usage.megabytes for usage in life[-2:])
-        descriptors = min(usage.descriptors for usage in life[-2:])
-        who = f"a {role} on {life[0].node}"
-        if megabytes > GROWTH_MAX * max(usage.megabytes for usage in firsts):
-            faults.append(f"{who} grew from {life[0].megabytes:.0f} to {megabytes:.0f} MB")
-        if descriptors > GROWTH_MAX * max(it.descriptors for it in firsts) + DESCRIPTORS_SLACK:
-            faults.append(f"{who} grew from {life[0].descriptors} to {descriptors} descriptors")
+        megabytes = min(usage.megabytes for usage in measurements[-2:])
+        descriptors = min(usage.descriptors for usage in measurements[-2:])
+        who = f"a {role} on {first.node}"
+        if megabytes > GROWTH_MAX * max(usage.megabytes for usage in baselines):
+            faults.append(f"{who} grew from {first.megabytes:.0f} to {megabytes:.0f} MB")
+        if descriptors > GROWTH_MAX * max(it.descriptors for it in baselines) + DESCRIPTORS_SLACK:
+            faults.append(f"{who} grew from {first.descriptors} to {descriptors} descriptors")
     if faults:
-        return Finding(NO_LEAK, False, _some(faults))
+        return Finding(NO_LEAK, False, _summarize(faults))
     if not usages:
         return Finding(NO_LEAK, None, "no process has been looked at yet")
     peaks = [
@@ -172,6 +180,7 @@ def no_leak(usages: list[Usage]) -> Finding:
     return Finding(NO_LEAK, True, "at most: " + ", ".join(peaks))
 
 
-def _some(faults: list[str]) -> str:
-    more = f"; and {len(faults) - 3} more" if len(faults) > 3 else ""
-    return "; ".join(faults[:3]) + more
+def _summarize(faults: list[str]) -> str:
+    hidden = len(faults) - FAULTS_SHOWN
+    more = f"; and {hidden} more" if hidden > 0 else ""
+    return "; ".join(faults[:FAULTS_SHOWN]) + more

@@ -5,9 +5,9 @@ the weights which they began with. So the commits form a tree:
 
     1 - 2 - 3 - 4           all workers died after step 4, so steps 3 and 4 are lost
          \\
-          3 - 4 - 5 - 6     the *line*, which leads to the last weights
+          3 - 4 - 5 - 6     the main line, which leads to the last weights
                \\
-                5           a *stray*: its workers had other weights than the rest
+                5           it has diverged: its workers had other weights than the rest
 
 No step's number is taken on trust, so this works for any script and any launcher.
 """
@@ -33,7 +33,7 @@ class Commit:
     # All its workers have just started, or have gone back to older weights.
     is_resumed: bool = False
     # It has resumed from weights that no commit has made.
-    is_from_nowhere: bool = False
+    has_unknown_origin: bool = False
 
     @property
     def at(self) -> float:
@@ -61,10 +61,10 @@ class Commit:
 class History:
     # Each commit that was the job's newest at its time. This includes those that were lost later.
     heads: list[Commit]
-    strays: list[Commit]
+    diverged: list[Commit]
 
     @property
-    def line(self) -> list[Commit]:
+    def main_line(self) -> list[Commit]:
         """The commits that lead to the last weights, oldest first."""
         return list(self.heads[-1].ancestry())[::-1] if self.heads else []
 
@@ -73,13 +73,13 @@ def history_of(steps: list[Step]) -> History:
     """Return the history of these steps. If the model is sharded, all must be of the same shard."""
     commits, previous = _group_into_commits(steps)
     _link_parents(commits, previous)
-    history = History(heads=[], strays=[])
+    history = History(heads=[], diverged=[])
     for commit in commits:
         head = history.heads[-1] if history.heads else None
         if _is_new_head(head, commit):
             history.heads.append(commit)
         else:
-            history.strays.append(commit)
+            history.diverged.append(commit)
     return history
 
 
@@ -139,7 +139,7 @@ def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
             older = commits[index - 1].ancestry()
             lower_numbered = (it for it in older if (it.steps[0].number or 0) < first.number)
             commit.parent = next(lower_numbered, None)
-            commit.is_from_nowhere = commit.parent is not None and not edits_weights
+            commit.has_unknown_origin = commit.parent is not None and not edits_weights
 
         commit.total_batches = commit.contributors
         if commit.parent is not None:
@@ -150,7 +150,7 @@ def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
 
 
 def _is_new_head(head: Commit | None, commit: Commit) -> bool:
-    """Return whether the job goes on with this commit. Otherwise it is a stray."""
+    """Return whether the job goes on with this commit. Otherwise the commit has diverged."""
     if head is None:
         return True
     continuations = [child for child in head.children if not child.is_resumed]

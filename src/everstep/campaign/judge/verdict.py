@@ -73,7 +73,7 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
     # The batches of a sharded model are not checked, since the history is that of the first part,
     # whose workers do not see all samples.
     is_sharded = len(parts) > 1
-    batches = [] if is_sharded else batches_of(history.line, records)
+    batches = [] if is_sharded else batches_of(history.main_line, records)
     findings = [
         checks.recovers(records),
         checks.keeps_steps(history, records, costs),
@@ -102,7 +102,7 @@ def retrain(
     from .replay import replay, undisturbed
 
     records = read(folder)
-    line = history_of([step for step in records.steps if step.part == 0]).line
+    line = history_of([step for step in records.steps if step.part == 0]).main_line
     files = {commit.number: folder / "weights" / commit.weights for commit in line}
     weight_files = {number: file for number, file in files.items() if file.exists()}
     if not weight_files or not records.batches:
