@@ -245,6 +245,14 @@ def test_what_is_not_finite_is_no_rounding(value: float) -> None:
     assert investigated(comparisons, 1).verdict is Verdict.NO_MAJORITY
 
 
+def test_an_infinity_that_all_have_excuses_no_difference_beside_it() -> None:
+    models, comparisons = members(model_of(torch.ones(10)).requires_grad_(), 2)
+    for model in models:
+        next(model.parameters()).data[3] = -float("inf")
+    next(models[0].parameters()).data[4] = 2.0
+    assert investigated(comparisons, 1).verdict is Verdict.NO_MAJORITY
+
+
 # ---- handing out
 
 

@@ -26,7 +26,8 @@ from everstep.engine.watched import local_values
 
 # This stands for the 0.84 above, with room to spare.
 VALUES_SLACK = 2.0
-# A lower bound for "the largest element" above: a parameter near zero was larger a moment ago.
+# A lower bound for "the largest element" above. A parameter that is near zero now may have been
+# larger before, and still carries the rounding errors that were made at that size.
 LARGEST_MIN = 0.01
 # Gradients may differ by (2 * eps + GRADIENT_SLACK) * their largest element, since clipping scales
 # them by a norm that is rounded, too.
@@ -67,18 +68,21 @@ def _gradients_agree(group: ProcessGroupWithVotes, gradient: Tensor) -> bool:
 def _spread(group: ProcessGroupWithVotes, values: Tensor) -> tuple[float, float]:
     """Return the largest difference of any element between members, and the largest magnitude.
 
-    Both are exact, and so the same on all members. Infinities and NaN count as the largest number.
+    Both are exact, and so the same on all members. An infinity or NaN is as far as can be from any
+    finite number. It does not count for the magnitude, where it would excuse every difference.
     """
+    infinite = torch.finfo(torch.float64).max
     values = values.detach()
     if values.is_complex():
         values = torch.view_as_real(values.resolve_conj())
     found = []
     for chunk in torch.split(values.reshape(-1), CHUNK_ELEMENTS):
-        numbers = torch.nan_to_num(chunk.double(), nan=torch.finfo(torch.float64).max)
+        numbers = torch.nan_to_num(chunk.double(), nan=infinite)
         # One MAX gives both each element's highest and its lowest value.
         extremes = torch.cat([numbers, -numbers])
         group.allreduce(extremes, ReduceOp.MAX).wait()
         highest, lowest_negated = extremes.chunk(2)
-        found.append(torch.stack([(highest + lowest_negated).max(), extremes.max()]))
+        finite = extremes.masked_fill(extremes == infinite, 0.0)
+        found.append(torch.stack([(highest + lowest_negated).max(), finite.max()]))
     spread, largest = torch.stack(found).amax(0).tolist()
     return spread, largest
