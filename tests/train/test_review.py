@@ -1,6 +1,7 @@
 """A process that is asked to leave, or told to end, does so though nobody reads its stderr."""
 
 import os
+import signal
 import subprocess
 import sys
 
@@ -19,6 +20,27 @@ os.kill(os.getpid(), signal.SIGTERM)
 os.write(1, b" and goes on")
 """
 
+HANDLES_IT_LATER = """
+import os, signal
+from everstep.engine.drain_on_sigterm import DrainOnSigterm
+drain = DrainOnSigterm(print)
+drain.install()
+signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"its own"))
+drain.remove()
+signal.raise_signal(signal.SIGTERM)
+"""
+
+PUTS_OURS_BACK = """
+import signal
+from everstep.engine.drain_on_sigterm import DrainOnSigterm
+drain = DrainOnSigterm(print)
+drain.install()
+ours = signal.getsignal(signal.SIGTERM)
+drain.remove()
+signal.signal(signal.SIGTERM, ours)
+signal.raise_signal(signal.SIGTERM)
+"""
+
 STUCK = """
 from everstep.engine.presence import _end_script
 _end_script("of " + "x" * 200_000)
@@ -30,6 +52,18 @@ def test_sigterm_asks_to_leave_though_stderr_is_closed() -> None:
         [sys.executable, "-c", ASKED], stdout=subprocess.PIPE, timeout=LIMIT_S, check=True
     )
     assert asked.stdout == b"asked and goes on"
+
+
+@pytest.mark.soak
+def test_a_handler_that_the_script_has_installed_since_is_not_removed_with_ours() -> None:
+    command = [sys.executable, "-c", HANDLES_IT_LATER]
+    assert subprocess.check_output(command, timeout=LIMIT_S) == b"its own"
+
+
+@pytest.mark.soak
+def test_sigterm_ends_the_process_though_a_library_has_put_our_removed_handler_back() -> None:
+    ended = subprocess.run([sys.executable, "-c", PUTS_OURS_BACK], timeout=LIMIT_S, check=False)
+    assert ended.returncode == -signal.SIGTERM
 
 
 @pytest.mark.soak

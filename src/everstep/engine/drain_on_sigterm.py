@@ -36,11 +36,21 @@ class DrainOnSigterm:
                 signal.signal(signum, self._on_signal)
 
     def remove(self) -> None:
+        """Remove the handlers, but leave any that the script has installed since."""
         if threading.current_thread() is threading.main_thread():
             while self._installed:
-                signal.signal(self._installed.pop(), signal.SIG_DFL)
+                signum = self._installed.pop()
+                if signal.getsignal(signum) == self._on_signal:
+                    signal.signal(signum, signal.SIG_DFL)
 
     def _on_signal(self, signum: int, _frame: FrameType | None) -> None:
+        if signum not in self._installed:
+            # The Manager has ended. Either the script's handler has passed the signal on, or a
+            # library such as Lightning has put this handler back, in place of the default action.
+            if signal.getsignal(signum) == self._on_signal:
+                signal.signal(signum, signal.SIG_DFL)
+                signal.raise_signal(signum)
+            return
         if signum == signal.SIGTERM:
             self._installed.remove(signum)
             signal.signal(signum, signal.SIG_DFL)
@@ -51,11 +61,13 @@ class DrainOnSigterm:
             return
         self._request_leave()
         name = signal.Signals(signum).name
-        # `everstep run` also signals the ranks of a group that has failed, which reach no further
-        # boundary. Its own log gives the reason.
-        consequence = "this group leaves at the next step boundary"
-        if agent_folder():
+        has_agent = bool(agent_folder())
+        if has_agent:
+            # The agent also signals the ranks of a group that has failed, which reach no further
+            # step boundary. The agent's own log gives the reason.
             consequence = "this worker is asked to end"
+        else:
+            consequence = "this group leaves at the next step boundary"
         line = f"everstep: {name}: {consequence}\n"
         # The write fails if nobody reads stderr any more.
         with contextlib.suppress(OSError):
