@@ -420,7 +420,8 @@ class Agent:
                 # Stop the workers. They are still loading, and would begin a new job otherwise.
                 self._job_ended_during_start = True
                 if closed.is_stopped:
-                    # The operator's order misses a group whose link was not open yet.
+                    # The operator has stopped the job. That order does not reach a group whose link
+                    # was not open yet, so it is repeated here.
                     self._queue.put(EndRequested(group, closed.reason))
                 else:
                     why = "the other nodes have finished the job while this one was starting"
@@ -452,7 +453,7 @@ class Agent:
             # This node is leaving the job.
             return
         if new != old:
-            log.info("this node waits in vain in group %s: it goes to group %s", old, new)
+            log.info("this node is not needed in group %s, so it goes to group %s", old, new)
         self._rendezvous[old].leave("")
         groups = tuple(new if group == old else group for group in self.settings.replica_groups)
         self.settings = dataclasses.replace(self.settings, replica_groups=groups)

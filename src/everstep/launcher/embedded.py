@@ -78,7 +78,9 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
                 raise ConfigError(
                     f"{error.problem}: give another --master-port or --rdzv-endpoint"
                 ) from error
-            log.info("another process has the lighthouse: %s", meeting.lighthouse)
+            log.info(
+                "another process already listens on the lighthouse's port: %s", meeting.lighthouse
+            )
             yield meeting.lighthouse, None
             return
         stack.enter_context(announced(settings, lighthouse.url))
@@ -205,7 +207,7 @@ def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str
     if workers_url != url or has_all_groups:
         return workers_url
     log.info(
-        "waiting up to %.0f s for another node, to learn this one's address",
+        "waiting up to %.0f s for another node to connect, which reveals this node's address",
         FIRST_CONTACT_TIMEOUT_S,
     )
     deadline = time.monotonic() + FIRST_CONTACT_TIMEOUT_S

@@ -153,6 +153,7 @@ class Access:
             if time.monotonic() >= deadline:
                 raise _unreachable(settings, why)
             if time.monotonic() >= warn_at:
+                # Warn only once: at the deadline, the error above is raised first.
                 warn_at = deadline
                 _warn_of_waiting(settings, why, deadline)
             time.sleep(RESOLVE_RETRY_S)
@@ -198,7 +199,6 @@ class Access:
         This is done if that lighthouse has no failover, or if this node belongs to a plain world.
         """
         endpoints = self._settings.meeting.endpoints
-        # `standing.reasons` says, by address, why the job was not found there.
         if standing.leader is None:
             # At a foreign address, something other than a failover agent of this job answers.
             address = next(endpoint for endpoint in endpoints if endpoint in standing.foreign)
@@ -206,6 +206,7 @@ class Access:
                 log.info("no failover: at %s, %s", address, standing.reasons[address])
         else:
             first_endpoint = endpoints[0]
+            # `standing.reasons` has an entry for each address at which the job was not found.
             is_only_voter_there = (
                 first_endpoint not in standing.reasons and len(standing.voters) == 1
             )
@@ -280,6 +281,6 @@ def _warn_of_waiting(settings: JobSettings, why: str, deadline: float) -> None:
 def _unreachable(settings: JobSettings, why: str) -> LighthouseUnreachable:
     return LighthouseUnreachable(
         f"no lighthouse at {','.join(settings.meeting.endpoints)} ({why}): start the job's node "
-        "there, or correct --rdzv-endpoint. If that node is dead and the job runs on, name a "
-        "living node too, after a comma"
+        "there, or correct --rdzv-endpoint. If that node is dead but the job is still running, "
+        "add a living node to --rdzv-endpoint, after a comma"
     )

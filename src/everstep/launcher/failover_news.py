@@ -36,7 +36,7 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
     """Log whether a job of replica groups depends on one node. Call this when the job starts."""
     meeting = settings.meeting
     if not meeting.endpoints:
-        # No other node connects to a lighthouse within an agent.
+        # Either the lighthouse runs outside of the agents, or this is the job's only node.
         if settings.options.failover and meeting.lighthouse is not None:
             log.info("failover is off, since this job has a lighthouse of its own")
         return
@@ -128,8 +128,8 @@ class CouncilNews:
 
     def _log_voters(self, leader: Peer, voters: tuple[str, ...]) -> None:
         text = (
-            f"this job needs the node {leader.address}, which runs its lighthouse. Once it has "
-            "three nodes, any of them may fail"
+            f"this job needs the node {leader.address}, which runs its lighthouse. Once the job "
+            "has three nodes, any of them may fail"
         )
         if len(voters) >= FAILOVER_NODES_MIN:
             urls = ",".join(f"http://{address}" for address in voters)

@@ -192,7 +192,7 @@ class GroupRendezvous(NodeClient):
         """Return the message that this node is excluded, with the command that admits it again."""
         node = self._agent.settings.node.machine_name
         admit = self.target.command("nodes", "admit", node)
-        return f"this node is left out of the job ({why}): repair it, then `{admit}`"
+        return f"this node is left out of the job ({why}): repair it, then run `{admit}`"
 
     def _send_event(self, event: Event) -> None:
         if not self._is_leaving:

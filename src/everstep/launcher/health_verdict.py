@@ -171,7 +171,7 @@ def _run_command(command: str, environment: Mapping[str, str] | None) -> str:
         try:
             outcome = f"exit code {check.wait(COMMAND_TIMEOUT_S)}"
         except subprocess.TimeoutExpired:
-            outcome = f"no end within {COMMAND_TIMEOUT_S:g} s"
+            outcome = f"timed out after {COMMAND_TIMEOUT_S:g} s"
         # This ends the command if it still runs, and whatever it has left behind.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(check.pid, signal.SIGKILL)

@@ -118,7 +118,9 @@ class KubernetesNode:
                 answer: dict[str, Any] = json.loads(response.read())
             server_time = email.utils.parsedate_to_datetime(response.headers["Date"])
         except (http.client.HTTPException, ValueError) as error:
-            raise OSError(f"what answers at {self.host} is no API server: {error!r}") from error
+            raise OSError(
+                f"{self.host} does not answer like a Kubernetes API server: {error!r}"
+            ) from error
         if response.status == http.client.CONFLICT:
             raise _Conflict(answer.get("message"))
         if response.status != http.client.OK:

@@ -116,7 +116,7 @@ def _have_equal_precedence(options: ParsedOptions) -> bool:
 def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failover:
     if options.failover and (not options.no_failover or options.is_on_command_line("failover")):
         return Failover.ON
-    # The option may also be given with a false value, as in EVERSTEP_FAILOVER=0.
+    # `--failover` may also have been given with a false value, as in EVERSTEP_FAILOVER=0.
     if options.no_failover or options.is_given("failover"):
         if has_several_endpoints:
             raise ConfigError(
@@ -151,8 +151,8 @@ def _endpoints(options: ParsedOptions) -> list[str]:
     are_loopback = [is_loopback(address.host) for address in parsed]
     if any(are_loopback) and not all(are_loopback):
         raise ConfigError(
-            f"{name}={text} names this machine by a loopback address, at which no other node "
-            "reaches it: give its name in the network"
+            f"{name}={text} names this machine by a loopback address, which other nodes "
+            "cannot reach: give its name in the network"
         )
     hosts = [
         "127.0.0.1" if address.host == "localhost" else address.host.lower() for address in parsed

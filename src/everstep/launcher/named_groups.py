@@ -87,7 +87,7 @@ def _groups_on_node(options: ParsedOptions) -> int:
     if count == AUTO and name:
         raise ConfigError(
             "--replica-groups=auto numbers the groups by itself, and "
-            f"{options.named('replica_group_id')} calls this one {name}: leave one of them out"
+            f"{options.named('replica_group_id')} names this group {name}: leave one of them out"
         )
     if count is None or count == AUTO:
         return 1 if name else 0
@@ -131,7 +131,7 @@ def may_change_group(options: ParsedOptions, node: NodePlacement, groups: tuple[
 def groups_to_choose_from(
     options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]
 ) -> int:
-    """Return how many groups the job has if this node's number may not be unique, or else 0.
+    """Return the job's number of groups if another node may have this node's number, or else 0.
 
     Each Kubernetes Job and each Slurm step numbers its nodes from 0, so two nodes may have the same
     number. Slurm reports how many tasks a step has. If they are enough for all groups, the job has
@@ -180,8 +180,8 @@ def split_devices(
     if len(devices) % groups:
         raise ConfigError(
             f"{len(devices)} devices cannot be split between {groups} replica groups: set "
-            "CUDA_VISIBLE_DEVICES to a multiple of that (or to nothing, to train on the CPU), or "
-            "let all see all of them with --share-devices"
+            "CUDA_VISIBLE_DEVICES so that each group gets the same number (or to nothing, to "
+            "train on the CPU), or let every group see all devices with --share-devices"
         )
     share = len(devices) // groups
     return tuple(devices[index * share : (index + 1) * share] for index in range(groups))

@@ -134,8 +134,8 @@ def clock(target: LinkTarget) -> Finding | None:
     remedy = ""
     if skew_s > CLOCK_SKEW_TOLERATED_S:
         remedy = (
-            "synchronize both clocks (chrony, ntp): logs of different machines will not fit "
-            "together"
+            "synchronize both clocks (chrony, ntp): otherwise the times in the logs of "
+            "different machines will not match"
         )
     detail = f"{skew_s:.0f} s from the lighthouse's"
     return Finding(
@@ -183,5 +183,5 @@ def _one_gpu(row: str) -> Finding:
         detail = f"{name}, {errors} memory errors that were not corrected"
         remedy = "keep this machine out of jobs, and have the GPU checked"
     elif slowdown == "Active":
-        remedy = "it is slowed down: look at its cooling and power"
+        remedy = "the GPU is throttled: check its cooling and power"
     return Finding(f"GPU {index}", detail, remedy, is_fatal=is_broken, subject=Subject.ONE_GPU)

@@ -153,7 +153,7 @@ class Notifier:
         if not isinstance(error, LighthouseUnreachable):
             # This is no outage: the lighthouse answers, but it is of release 0.2.0 or does not know
             # the job. A lighthouse that replaces another never learns of a job that has ended, so
-            # `_last_answer` is kept for this agent's turn.
+            # an agent must report that end. `_last_answer` is kept, since its turn says which one.
             self._outage_since = None
 
     def _send(self, alarm: Alarm, body: str) -> None:
@@ -208,7 +208,7 @@ class Notifier:
         paragraphs = ["\n".join(explanation.one_line(line) for line in (first, *lines) if line)]
         if self._last_answer is not None and self._outage_since is not None:
             last = explanation.headline(self._last_answer.summary)
-            paragraphs.append(f"The lighthouse said last:\n{last}")
+            paragraphs.append(f"The lighthouse last reported:\n{last}")
         return "\n\n".join([*paragraphs, page_line(self._target)])
 
     # ---- the end

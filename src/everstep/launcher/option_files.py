@@ -42,9 +42,9 @@ def config_file(path: str) -> dict[str, Written]:
     parse = toml_table if path.lower().endswith(".toml") else _parse_yaml
     table = parse(_read_text(path, where), where)
     if not isinstance(table, dict):
-        found = "list" if isinstance(table, list) else "text"
+        found = "a list" if isinstance(table, list) else "plain text"
         raise ConfigError(
-            f"{where} must be a table of options (`nnodes: 2`), not a {found}. A file is read as "
+            f"{where} must be a table of options (`nnodes: 2`), not {found}. A file is read as "
             "TOML only if its name ends with .toml"
         )
     options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
@@ -67,7 +67,10 @@ def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
     section = _find_section(table)
     if section is None:
         if table and not may_lack_section:
-            raise ConfigError(f"{where} has no section {SECTION}, at any depth")
+            raise ConfigError(
+                f"{where} has no section {SECTION}, at any depth: add one, or give "
+                "--ignore-missing-fault-tol-cfg"
+            )
         return {}
     return _section_values(section, where)
 

@@ -114,7 +114,7 @@ def _health_check(text: str) -> str:
     program = cleaned.partition(" ")[0]
     if NO_BREAK_SPACE in program:
         # The shell would find no such program, and the node would be left out of the job.
-        raise ValueErrorWithHint("it has a no-break space; type a blank there")
+        raise ValueErrorWithHint("it has a no-break space; replace that with an ordinary space")
     return "" if cleaned in ("", "null", "none") else text
 
 
@@ -141,7 +141,9 @@ def _script_arguments(text: str) -> tuple[str, ...]:
     try:
         return tuple(words)
     except ValueError:
-        raise ValueErrorWithHint("a quote is not closed, or a backslash comes last") from None
+        raise ValueErrorWithHint(
+            "a quote is not closed, or the text ends with a backslash"
+        ) from None
 
 
 def _is_list_with_commas(text: str) -> bool:
@@ -158,7 +160,7 @@ NODES = Kind(f"a number of nodes, or MIN:MAX, from 1 to {NODES_MAX}", _nodes)
 COUNT_OR_AUTO = Kind("a whole number, 0 or more, or auto", _count_or_auto)
 RANKS = spelling.listed("local ranks: 0,1,2", _ranks)
 STREAMS = Kind(
-    "0 (none), 1 (stdout), 2 (stderr), 3 (both), or these of local ranks: 0:1,1:2",
+    "0 (none), 1 (stdout), 2 (stderr), 3 (both), or one of these for each local rank: 0:1,1:2",
     _streams,
     read_table=_streams_by_rank,
 )

@@ -138,15 +138,16 @@ def read_error(path: str) -> Raised | None:
             at = os.fstat(file.fileno()).st_mtime
             content: Any = json.loads(file.read(ERROR_BYTES_MAX))
         message = content["message"]
+        stack = message
         text = ""
         # In torch's format the message is either a text, or a table with "Type: text" and a stack.
         if isinstance(message, dict):
             text = str(message.get("message")).partition(": ")[2]
             extra = message.get("extraInfo")
-            stack = extra.get("py_callstack") if isinstance(extra, dict) else None
-            message = stack or message.get("message") or NOT_AVAILABLE
-        cause = _cause_in(_without_quoted_frames(str(message), text))
-        return Raised(cause=cause, stack=str(message), at=at)
+            callstack = extra.get("py_callstack") if isinstance(extra, dict) else None
+            stack = callstack or message.get("message") or NOT_AVAILABLE
+        cause = _cause_in(_without_quoted_frames(str(stack), text))
+        return Raised(cause=cause, stack=str(stack), at=at)
     except (OSError, ValueError, KeyError, TypeError):
         return None
 

@@ -146,9 +146,9 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
     Raises ConfigError if the options contradict each other or do not fit the machine. This may make
     a DNS lookup, to find out whether an endpoint is this machine.
     """
-    for host in ("lighthouse", "token_file", "tls_ca"):
-        if options.is_given(host) and not getattr(options, host):
-            raise ConfigError(f"{options.named(host)} is empty: give it a value, or leave it out")
+    for name in ("lighthouse", "token_file", "tls_ca"):
+        if options.is_given(name) and not getattr(options, name):
+            raise ConfigError(f"{options.named(name)} is empty: give it a value, or leave it out")
     conf = _rendezvous_conf(options)
     placement = scheduled(machine.environ)
     if options.is_given("node_rank"):
@@ -211,7 +211,7 @@ def _max_restarts(options: ParsedOptions) -> int:
     """Return the maximum number of restarts, and check the options around --restart-on-hang."""
     if options.restart_on_hang and options.no_step_watch:
         raise ConfigError(
-            f"{options.named('restart_on_hang')} needs the steps that "
+            f"{options.named('restart_on_hang')} needs the step counting that "
             f"{options.named('no_step_watch')} turns off; give one of them"
         )
     if options.hang_timeout is not None and not options.restart_on_hang:
@@ -263,7 +263,8 @@ def _rendezvous_conf(options: ParsedOptions) -> RendezvousConf:
     conf = rendezvous_conf(options.rdzv_conf)
     if conf.group and options.has_groups:
         raise ConfigError(
-            f"--rdzv-conf group={conf.group}: each replica group has its own; leave it out"
+            f"--rdzv-conf group={conf.group}: each replica group already has its own rendezvous, "
+            "so leave it out"
         )
     ranks = conf.ranks
     if not ranks and options.ft_use_infra_group_rank is not None:
@@ -331,7 +332,7 @@ def monitor_settings(options: ParsedOptions) -> MonitorSettings:
     if options.ft_safety_factor < 1:
         raise ConfigError(
             f"{options.named('ft_safety_factor')}={options.ft_safety_factor:g} must be at least 1, "
-            "or every usual interval is a hang"
+            "or every normal interval would count as a hang"
         )
     given = dict(options.ft_rank_section_timeouts)
     if options.is_given("ft_rank_heartbeat_timeout"):

@@ -312,7 +312,8 @@ class Starter:
         except WorkerNotStarted as error:
             if not self._is_closed.is_set():
                 log.warning(
-                    "restarts will take seconds longer, since no interpreter can wait for them: %s",
+                    "restarts will take seconds longer, since no spare interpreter could be "
+                    "prepared: %s",
                     error,
                 )
         finally:
@@ -344,7 +345,7 @@ def _expect(interpreter: _Interpreter, expected: bytes, timeout_s: float) -> Non
     poller = select.poll()
     poller.register(interpreter.channel, select.POLLIN)
     if not poller.poll(timeout_s * 1000):
-        raise WorkerNotStarted(f"nothing was heard of a starting worker for {timeout_s:g} s")
+        raise WorkerNotStarted(f"a starting worker has not responded for {timeout_s:g} s")
     try:
         message = interpreter.channel.recv(script.MESSAGE_BYTES_MAX)
     except OSError as error:
@@ -353,7 +354,7 @@ def _expect(interpreter: _Interpreter, expected: bytes, timeout_s: float) -> Non
         raise WorkerNotStarted(message.removeprefix(script.PROBLEM).decode(errors="replace"))
     if message != expected:
         raise WorkerNotStarted(
-            "the process ended before it came to the script; its stderr may say why"
+            "the process ended before it reached the script; its stderr may say why"
         )
 
 

@@ -178,11 +178,11 @@ class StepWatch:
         # The count is the highest of all ranks. The rank only serves to check for a Manager.
         any_rank = running[next(iter(stepped))]
         self._report_steps(any_rank, self._judge.steps)
+        if stall is None or not stall.is_overdue:
+            return
         # Stalled ranks on this node may just be waiting for busy ranks on another. So with several
         # nodes the decision is left to the lighthouse, which gets reports from all nodes. The
         # exception is a stall so long that it is overdue whatever the other nodes do.
-        if stall is None or not stall.is_overdue:
-            return
         if self._round.size == 1 or self._judge.is_overdue_anywhere(stall):
             self.end_hung()
 

@@ -367,8 +367,9 @@ class _Stream(threading.Thread):
             _write_console(self._console, chunk)
             return
         lines = (self._unfinished_line + chunk).splitlines(keepends=True)
-        # A final carriage return may be the first half of a CRLF, so that line is held back.
         self._unfinished_line = b""
+        # A last line without a newline waits for the next chunk. That includes a line that ends in
+        # a carriage return, which may be the first half of a CRLF.
         if lines and not lines[-1].endswith(b"\n") and len(lines[-1]) <= LINE_BYTES_MAX:
             self._unfinished_line = lines.pop()
         shown = [self._prefix + line.rstrip(b"\r\n") + self._line_ending(line) for line in lines]

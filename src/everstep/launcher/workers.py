@@ -191,8 +191,8 @@ class GroupWorkers:
         parts = [f"{where}:\n{end}" for where, end in ends if end]
         if not parts:
             parts.append(
-                "it has written nothing, or to a pipe of the agent's: `everstep run --tee 3` "
-                "shows that here, too"
+                "it has written nothing, or only to a pipe that it inherited from the agent: with "
+                "`everstep run --tee 3`, that output is shown here too"
             )
         heading = f"== {self._display_name(worker.local_rank)} on {socket.gethostname()}"
         return "\n\n".join([heading, *parts])

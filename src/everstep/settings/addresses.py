@@ -184,7 +184,7 @@ def _ipv4(name: str) -> str:
         if resolved and (in_decimal == resolved or is_local_short_form):
             return resolved
     if name.isdecimal():
-        raise ValueErrorWithHint("a number alone is a port, and no host")
+        raise ValueErrorWithHint("a number alone is a port, not a host")
     raise ValueErrorWithHint("an IPv4 address has four numbers up to 255, without leading zeros")
 
 

@@ -204,7 +204,7 @@ class LighthouseSettings:
     def _normalize(self) -> None:
         """Convert `LOCALHOST` to `localhost`, `[::1]` to `::1`, `~` to the home folder."""
         if not spelling.unquoted(self.bind):
-            raise ConfigError("bind is empty: give an address, 127.0.0.1 or 0.0.0.0, say")
+            raise ConfigError("bind is empty: give an address, such as 127.0.0.1 or 0.0.0.0")
         object.__setattr__(self, "bind", addresses.HOST.parse(self.bind, "bind"))
         for name in ("state_dir", "tls_cert", "tls_key"):
             if getattr(self, name) is not None:
@@ -520,7 +520,8 @@ def check_token(name: str, token: bytes | None) -> None:
 def check_name(name: str, value: str, chars_max: int) -> None:
     if not 0 < len(value) <= chars_max or not value.isprintable() or value != value.strip():
         raise ConfigError(
-            f"{name}={value[:chars_max]!r} must have 1 to {chars_max} printable characters"
+            f"{name}={value[:chars_max]!r} must have 1 to {chars_max} printable characters, and "
+            "must not begin or end with a space"
         )
 
 

@@ -60,7 +60,8 @@ def _command(text: str) -> str:
     """
     trimmed = spelling.trimmed(text)
     unquoted = spelling.unquoted(text)
-    # If the text has no quotes, `trimmed` and `unquoted` are the same.
+    # If the text has no quotes, `quote` is some other character. That does no harm, since `trimmed`
+    # and `unquoted` are then the same.
     quote = trimmed[0]
     has_one_pair_of_quotes = trimmed.count(quote) == 2
     begins_with_path = "/" in unquoted.partition(" ")[0]
@@ -77,8 +78,8 @@ def _check_url(url: str, scheme: str, where: str) -> None:
         is_usable = False
     if not is_usable or not url.isascii() or not url.isprintable() or " " in url:
         raise ConfigError(
-            f"{where} is no usable URL: it needs a host, a port below 65536 if it has one, and "
-            "%20 or the like for each blank or special character"
+            f"{where} has no usable URL: a URL needs a host, its port (if any) must be from 1 to "
+            "65535, and spaces and special characters must be percent-encoded, as in %20"
         )
 
 

@@ -186,7 +186,9 @@ def _parse_value(key: str, text: str) -> Any:
     if KIND_BY_KEY[key] is spelling.SECONDS:
         may_be_zero = key == "last_call_timeout"
         if value > DURATION_MAX_S or (value == 0 and not may_be_zero):
+            lowest = "0 or more" if may_be_zero else "above 0"
             raise ConfigError(
-                f"--rdzv-conf {key}={text!r} is no duration: give seconds, up to {DURATION_MAX_S:g}"
+                f"--rdzv-conf {key}={text!r} is out of range: give seconds, {lowest} and up to "
+                f"{DURATION_MAX_S:g}"
             )
     return value

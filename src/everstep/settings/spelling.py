@@ -76,6 +76,7 @@ class Kind(Generic[T_co]):
                 return self.read_list(written)
             if isinstance(written, Mapping) and self.read_table is not None:
                 return self.read_table(written)
+            # The value is a list or a table, and this kind does not accept that.
             advice = ""
         except ValueError as error:
             advice = f"; {error}" if isinstance(error, ValueErrorWithHint) else ""

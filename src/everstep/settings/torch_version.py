@@ -41,8 +41,8 @@ def check_torch(torch: ModuleType) -> None:
     if release > NEWEST_TESTED and str(version) not in _versions_warned_of:
         _versions_warned_of.add(str(version))
         _log.warning(
-            "torch %s is newer than %s, the newest that this Everstep was tested with; if its "
-            "collectives misbehave, use that one or a newer Everstep",
+            "torch %s is newer than %s, the newest that this Everstep was tested with; if "
+            "collectives misbehave, use the tested torch release, or a newer Everstep",
             version,
             _dotted(NEWEST_TESTED),
         )
@@ -52,8 +52,8 @@ def warn_of_untried_nccl(version: str) -> None:
     """Warn of a torch whose NCCL backend is older than any that Everstep has run with."""
     if release_of(version) < OLDEST_WITH_NCCL:
         _log.warning(
-            "NCCL was never tried with torch %s, only with %s to %s; if groups hang or die with a "
-            "peer, pip install --upgrade 'torch>=%s'",
+            "NCCL was never tried with torch %s, only with %s to %s; if groups hang or die when a "
+            "peer dies, run pip install --upgrade 'torch>=%s'",
             version,
             _dotted(OLDEST_WITH_NCCL),
             _dotted(NEWEST_TESTED),
