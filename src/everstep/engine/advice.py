@@ -14,31 +14,32 @@ SKIPPED = "this step was skipped: a GradScaler found infinities, or step() was n
 BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
 
 _DIFFERS_FROM_CHECKPOINT = (
-    "this script and the checkpoint have different settings: %s. The checkpoint's count"
+    "this script and the checkpoint have different settings: %s. Those of the checkpoint are used"
 )
 _DIFFERS_FROM_FIRST_GROUP = (
-    "this group was started with other settings than the first: %s. The first group's count for all"
+    "this group was started with other settings than the first group: %s. All groups use those of "
+    "the first"
 )
 _PASSES_WITHOUT_STEP = (
-    "%d backward passes since the last step: until the next one nothing counts, and no group can "
-    "join. Step an es.Optimizer, or call manager.should_commit() before you change the weights; "
-    "accumulate with no_sync()"
+    "%d backward passes since the last step: until the next step nothing is committed, and no "
+    "group can join. Step an es.Optimizer, or call manager.should_commit() before you change the "
+    "weights. To accumulate gradients, use no_sync()"
 )
 _GROUP_LOST_AFTER_COUNT = (
     "step %d has the gradients of %d replica groups, but the script had reduced a tensor over %d "
-    "before a group died. If the loss is divided by that, such as by a count of tokens, the step "
-    "had another size than usual. To have such a step made again, read groups = "
-    "manager.num_participants() before that reduction, and write after backward(): if "
-    "manager.num_participants() != groups: manager.report_error(RuntimeError('a group has left'))"
+    "before a group died. If the loss is divided by that tensor, such as by a count of tokens, "
+    "this step's gradients were scaled differently than usual. To have such a step repeated, set "
+    "`groups = manager.num_participants()` before that reduction, and write after backward(): `if "
+    "manager.num_participants() != groups: manager.report_error(RuntimeError('a group has left'))`"
 )
 _VALIDATES_WITH_SAMPLER = (
     "an es.DistributedSampler is read without gradients. Its batches count as trained on, and the "
-    "next loop over it gets none. For a validation make a plain DataLoader, and call "
+    "next loop over it gets no batches. For a validation, make a plain DataLoader and call "
     "manager.evaluate(loader, measure) (`everstep help training-loop`)"
 )
 _SAME_BATCHES = (
-    "all replica groups train on the same batches, so that they learn no more than one would. Draw "
-    "them by an es.DistributedSampler, or shuffle with another seed in each group "
+    "all replica groups train on the same batches, so they learn no more than one group would. "
+    "Draw the batches with an es.DistributedSampler, or use a different shuffle seed in each group "
     "(`everstep help data`)"
 )
 

@@ -61,14 +61,14 @@ LACKING_STEPS_MAX = 100
 
 _UNSETTLED = (
     "{path} differs from the other groups' again, one step after it was taken over. Usually the "
-    "script changes it by something that is not registered, or by a count or random numbers of its "
-    "own: call manager.register() for that, and let manager.current_step() decide. If not, test "
-    "this machine"
+    "script changes it using unregistered state, or its own counter or random numbers: call "
+    "manager.register() for that state, and count with manager.current_step(). If that is not the "
+    "cause, test this machine"
 )
 _LACKING = (
     "the others' scripts have made {names}, and this one has not: make it and call "
-    "manager.register() before the first step, or whenever manager.current_step() is at or past "
-    "its step"
+    "manager.register() before the first step, or as soon as manager.current_step() is at or past "
+    "the step at which the others made it"
 )
 
 
@@ -228,8 +228,8 @@ class CatchUp:
         assert run.sweep is not None
         sweep = run.sweep
         if pieces.fetched:
-            # A weight and its optimizer state may depend on each other. So leave out the
-            # chunks whose counterparts have not arrived in the same step.
+            # A weight and its optimizer state may depend on each other. So a chunk counts as
+            # fetched only if its counterparts have arrived in the same step.
             sweep.fetched.update(map(pieces.name_of, pieces.fetched_in_whole_bundles()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
@@ -271,9 +271,10 @@ class CatchUp:
         self._add_to_report(run, pieces)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
-            # If a value other than a tensor was right at the entry and differs now, each group
-            # keeps its own, so it is not loaded again. That does not hold if the state was inexact,
-            # if weights were replaced, or for a part that the script has made since the entry.
+            # A plain value (not a tensor) that was right at the entry and differs now is taken to
+            # be one that each group keeps for itself, so it is not loaded again. Plain values are
+            # still loaded if the state was inexact, if weights were replaced, or for a part that
+            # the script has made since the entry.
             all_values_count = not run.was_exact or bool(pieces.repairs)
             parts_with_values = own_state.keys() if all_values_count else self._state.new_parts
             differing = [

@@ -47,21 +47,21 @@ _NO_MAJORITY = (
     "usually has state of its own that changes the weights, such as an average or a counter: call "
     "manager.register() for it (`everstep help ema`). Or the optimizer steps a parameter that no "
     "DistributedDataParallel averages: wrap every module that trains. Or each script changes "
-    "gradients or weights by random numbers or data of its own: draw the same ones everywhere, "
-    "from a generator seeded with manager.current_step(). If none of these is so, test the "
+    "gradients or weights using its own random numbers or data: draw the same ones everywhere, "
+    "from a generator seeded with manager.current_step(). If none of these applies, test the "
     "machines' memory and GPUs."
 )
 _SOME_DIFFER = (
     "replica group {} has other weights than the majority: {}. If it has just returned, the script "
-    "usually has state of its own that changes the weights: call manager.register() for it. Else "
-    "the script takes another branch there, or memory or a GPU flips bits. If it happens there "
-    "again, test the machine."
+    "usually has state of its own that changes the weights: call manager.register() for that "
+    "state. Otherwise the script takes a different branch in that group, or memory or a GPU flips "
+    "bits. If it happens there again, test the machine."
 )
 _ROUNDING = (
-    "the replica groups' weights differ by rounding: {}, {}. Now and then all take over the "
-    "weights of {}. If one group changes its weights for a while and computes them back, as for a "
-    "validation, keep a clone and copy_() it back instead. Otherwise their hardware or libraries "
-    "do not compute alike to the last bit, and there is nothing to do."
+    "the replica groups' weights differ by rounding: {}, {}. All groups will periodically take "
+    "over the weights of {}. If one group changes its weights temporarily, as for a validation, "
+    "and undoes that by arithmetic, keep a clone and copy_() it back instead. Otherwise the "
+    "groups' hardware or libraries differ in the last bits, and you need not do anything."
 )
 
 
@@ -136,7 +136,7 @@ class Comparison:
 
     @property
     def expects_equal_weights(self) -> bool:
-        """Whether a member whose weights differ from the others' is a fault that stops it."""
+        """Whether it is a fault, which stops a member, if its weights differ from the others'."""
         return self._within_steps > 0 and not self.levels and self._levelled_at is None
 
     def parameters(self) -> list[Tensor]:
@@ -214,7 +214,7 @@ class Comparison:
             when = f"since a step between {equal_at} and {step}"
         else:
             when = f"at step {step}, when it was first compared"
-            # Groups begin with equal weights.
+            # Groups begin with equal weights, so fall back on the earliest step that was compared.
             equal_at = min((at for at in first_steps if at >= 0), default=step)
         if len(set(layouts)) > 1:
             # The members do not even have the same parameters.
@@ -312,6 +312,8 @@ def extremes(digest: int | None) -> tuple[int, int]:
 
 def are_equal(least: int, least_negated: int) -> bool:
     """Return whether all digests were equal, by the results of a MIN over their `extremes`."""
+    # The sum is the lowest digest minus the highest, so it is 0 only if all are equal. It is
+    # positive if no member had a digest, since both numbers are then NOTHING.
     return least + least_negated >= 0
 
 

@@ -22,14 +22,14 @@ from everstep.recovery.layout import as_bytes
 PIECE_BYTES = 64 << 20
 
 _COPIES_DIFFER = (
-    "the ranks of a replica group hold copies of one model, and these have come to differ: {}. "
-    "Usually the script changes weights or gradients on some ranks only, or by random numbers or "
-    "data of each rank's own: do the same on all. If the ranks are meant to hold different "
-    'weights, write es.DistributedDataParallel(manager, model, ranks="parts"). If neither is so, '
-    "test the machine's memory and GPUs."
+    "the ranks of a replica group hold copies of one model, and the copies now differ: {}. "
+    "Usually the script changes weights or gradients on some ranks only, or uses each rank's own "
+    "random numbers or data for that: do the same on all ranks. If the ranks are meant to hold "
+    'different weights, write es.DistributedDataParallel(manager, model, ranks="parts"). If '
+    "neither applies, test the machine's memory and GPUs."
 )
 _COPIES_OVERWRITTEN = (
-    "the copies of the model in this replica group differ: %s. All take over those of rank 0"
+    "the copies of the model in this replica group differ: %s. All ranks take rank 0's weights"
 )
 
 log = logging.getLogger("everstep")

@@ -26,7 +26,7 @@ _WARNING_FOR_SEVERAL_RANKS = (
     "{place}: dist.{call}() on torch's default group reaches only the {ranks} ranks of this "
     "replica group. To reach the other groups too, follow it with dist.{call}(..., "
     "group=manager.process_group). If it is meant for this group alone, pass "
-    "group=dist.group.WORLD, and this warning goes (`everstep help sharded`)"
+    "group=dist.group.WORLD to silence this warning (`everstep help sharded`)"
 )
 
 

@@ -191,7 +191,7 @@ class Engine:
     def start(self) -> None:
         """Connect to the lighthouse. The group joins the job later, at its first step."""
         if self._presence is not None:
-            raise ConfigError("the Manager is started already")
+            raise ConfigError("the Manager has already been started")
         is_placed_by_launcher = all(self._arguments[name] is None for name in PLACE_ARGUMENTS)
         if is_placed_by_launcher and has_lighthouse() and not dist.is_initialized():
             # Workers that were started as one world, as by torchrun, have no replica group id with
@@ -225,9 +225,9 @@ class Engine:
     @property
     def _can_run_along(self) -> bool:
         """Whether groups can run along. Only HttpTransport can serve a state during training."""
-        has_lighthouse = self._place().lighthouse is not None
+        uses_lighthouse = self._place().lighthouse is not None
         is_http = type(self.presence.transport) is HttpTransport
-        return self.runs_along and has_lighthouse and is_http
+        return self.runs_along and uses_lighthouse and is_http
 
     def _replica_config(self, settings: ManagerSettings) -> ReplicaConfig:
         return ReplicaConfig(
@@ -284,7 +284,7 @@ class Engine:
         if self._has_optimizer and not self.has_begun:
             presence.log.warning(
                 "the script ends without a step: its loop got no batch. With drop_last=True a "
-                "dataset that is smaller than a batch has none"
+                "dataset that is smaller than a batch yields no batch"
             )
         self._write_last_checkpoint(presence)
 
@@ -324,7 +324,8 @@ class Engine:
         self.presence.ask_to_leave(self._arguments["drain_grace_s"])
 
     def _on_sigterm(self) -> None:
-        # If the group has left already, it is writing the last checkpoint.
+        # Without a presence the group has left already. It may be writing the last checkpoint, so
+        # the signal is ignored.
         if self._presence is not None:
             self.drain()
 
@@ -341,8 +342,8 @@ class Engine:
     def load_unless_forward_follows(self, name: str) -> None:
         """Give the job's state to a part that the script has just registered, and may use at once.
 
-        Before the step's forward pass the script may still set the part up, as by making a
-        scheduler for an optimizer. That pass loads it then.
+        If the step's forward pass is still to come, that pass loads the part instead. Until then
+        the script may still be setting the part up, as by making a scheduler for an optimizer.
         """
         so_far = self.step_so_far
         if so_far.has_forward or so_far.has_gradients or not self.modules.wrapped_so_far:
@@ -564,8 +565,8 @@ class Engine:
         is_average = op == "avg"
         if is_average and not (tensor.is_floating_point() or tensor.is_complex()):
             raise ConfigError(
-                f"the average of {tensor.dtype} is no {tensor.dtype}; reduce a float, or use "
-                "op='sum'"
+                f"the average of a {tensor.dtype} tensor cannot be stored as {tensor.dtype}; "
+                "reduce a floating-point tensor, or use op='sum'"
             )
         group_result = None
         if copies is not None:

@@ -12,7 +12,8 @@ in which they are added stay what they were.
 A group that has only run along in the last step is a *listener*, and has no share. It receives the
 sums of the others, so its script acts on the same number. A script that counts its own steps may
 call for an evaluation that the others do not make, and they would then wait for the listener in
-their next step. So they tell it when they begin. If they do not, it steps aside.
+their next step. So the others tell the listener when they begin an evaluation. A listener that is
+not told in time steps aside.
 
 Before any batch is evaluated, the first group sends its modules' buffers to the others, through the
 same stores (evaluation_buffers.py).
@@ -62,8 +63,8 @@ PIECE_BYTES = 192 << 10
 # All keys of evaluations begin with this.
 _KEY_PREFIX = "evaluation "
 _EVALUATES_ALONE = (
-    "its script calls manager.evaluate(), and the others have not done so within {:g} s. If a "
-    "count of the script's own decides when to evaluate, let manager.current_step() decide"
+    "its script calls manager.evaluate(), and the others have not done so within {:g} s. If the "
+    "script's own counter decides when to evaluate, use manager.current_step() instead"
 )
 # These settings of a DataLoader do not depend on which batches it loads.
 _COPIED_SETTINGS = (
@@ -97,7 +98,7 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 def _warn_of_missing(member: MemberId) -> None:
     """Warn only once for each member, since a trainer evaluates several times in a row."""
     log.warning(
-        "evaluating the share of group %s, which is gone or did not come", member.replica_id
+        "evaluating the share of group %s, which is gone or did not answer", member.replica_id
     )
 
 
@@ -149,14 +150,14 @@ class Evaluation:
         """Return the sum over all batches. With n members, a share is every n-th batch."""
         if iter(loader) is loader:
             raise ConfigError(
-                "evaluate() may have to read batches again: give it a DataLoader or a list, no "
-                "iterator"
+                "evaluate() may have to read batches again: give it a DataLoader or a list, since "
+                "no iterator can be read twice"
             )
         # A plain DataLoader exposes its indices, so only a share's batches need to be loaded.
         indices = indices_of(loader)
         if indices is not None and isinstance(getattr(loader, "sampler", None), RandomSampler):
             raise ConfigError(
-                "each group would evaluate other samples: make the loader with shuffle=False"
+                "each group would evaluate different samples: make the loader with shuffle=False"
             )
         order = 0 if indices is None else xxhash.xxh3_64_intdigest(repr(indices).encode())
 
@@ -181,7 +182,8 @@ class Evaluation:
                 shares[number] = evaluate(number)
             elif shares[number].order != order:
                 raise ConfigError(
-                    f"group {member.replica_id} evaluates other batches: give all the same loader"
+                    f"group {member.replica_id} evaluates different batches: give all groups the "
+                    "same loader"
                 )
         all_shares = [shares[number] for number in range(self._share_count)]
         if self._copies is not None:
@@ -279,7 +281,7 @@ class Evaluation:
         """Wait as a listener until the others begin. If they do not, step aside and return False.
 
         Only the leader steps aside, which ends the wait of its group's other ranks too. A group
-        that became whole in the last step cannot, and waits as long as any other member.
+        that became whole in the last step cannot step aside, and waits as long as any member.
         """
         presence = self._presence
         with presence.changed:
@@ -370,8 +372,8 @@ class Evaluation:
         ]
         if any(share.order != own[0].order for share in found):
             raise ConfigError(
-                "the ranks of this group evaluate different batches: give all the same loader, "
-                "without torch's DistributedSampler"
+                "the ranks of this group evaluate different batches: give all ranks the same "
+                "loader, without torch's DistributedSampler"
             )
         return found
 

@@ -146,7 +146,7 @@ class FirstWeights:
             fetch.stop()
             self.has_written |= bool(pieces.fetched)
         if fetch.state is None:
-            presence.log.info("the weights of %s did not come: %s", donor.name, fetch.error)
+            presence.log.info("fetching the weights of %s failed: %s", donor.name, fetch.error)
             # A StateMismatch is not an error yet, and no reason to retry. The state is checked
             # again when the group joins, after its script has registered everything.
             return isinstance(fetch.error, StateMismatch)

@@ -263,8 +263,8 @@ class LeaderPresence(RankPresence):
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + STARTUP_MARGIN_S)
         if missing:
             raise GroupFailed(
-                f"ranks {missing} of this replica group did not come; "
-                f"is WORLD_SIZE={self.group_size}?"
+                f"ranks {missing} of this replica group did not connect to rank 0 in time; "
+                f"is WORLD_SIZE={self.group_size} correct?"
             )
         # The lighthouse is told the agent's name for each rank ("" without an agent), and the
         # versions of Everstep that the ranks run.

@@ -146,7 +146,8 @@ class Contributions(Mapping[MemberId, Contribution]):
         expected[_SLOT * _LIMBS :: ROW_NUMBERS] = array.array(
             code, range(first.slot, first.slots, shards)
         )
-        # The digests of the members' samples always differ, so leave them out of the comparison.
+        # The first column has the digests of the members' samples, which always differ. Copy the
+        # actual ones, which leaves them out of the comparison.
         for limb in range(_LIMBS):
             expected[limb::ROW_NUMBERS] = numbers[limb::ROW_NUMBERS]
         return first if expected.tobytes() == self._content else None

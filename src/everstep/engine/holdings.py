@@ -47,7 +47,7 @@ _MAY_BE_SEVERAL_MODELS = (
     "averages nothing between them, since the script has a process group of its own. If each rank "
     'holds the whole model, {size} models are trained: write ranks="copies" in '
     "es.DistributedDataParallel(manager, model, ...), or start the job with --replica-groups auto. "
-    'If the ranks hold stages or shards, write ranks="parts", and this warning goes'
+    'If the ranks hold stages or shards, write ranks="parts" to silence this warning'
 )
 _TAKEN_FOR_COPIES = (
     "%r has the same names and shapes on all %d ranks of this replica group, so they train one "
@@ -210,7 +210,7 @@ class Holdings:
         if odd_rank is not None:
             raise ConfigError(
                 f"ranks='copies', but {name!r} has other names or shapes on rank {odd_rank} than "
-                "on rank 0: build it alike on all ranks, or write ranks='parts'"
+                "on rank 0: build it the same way on all ranks, or write ranks='parts'"
             )
         if held.declared is None and grouping() is Grouping.AUTOMATIC and siblings.rank == 0:
             log.warning(_TAKEN_FOR_COPIES, name, siblings.size)

@@ -149,8 +149,8 @@ class ModuleBuffers:
             if own.get(name) != received.get(name):
                 raise ConfigError(
                     f"the buffer {name!r} is {own.get(name, 'missing')} in this replica group, and "
-                    f"{received.get(name, 'missing')} in the others: build the model alike in "
-                    "every group"
+                    f"{received.get(name, 'missing')} in the others: build the model the same way "
+                    "in every group"
                 )
 
 

@@ -27,8 +27,8 @@ _LIBRARIES = (
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib")),
 )
 _WARNING = (
-    "%s:%d: this loop counts by itself, from the start, and the job is at step %d already: unless "
-    "an older group ends the job, it will train past its end. Write `for step in "
+    "%s:%d: this loop counts by itself from the start, but the job is at step %d already: unless "
+    "an older group ends the job, this group will train too many steps. Write `for step in "
     "manager.steps(%s):`, or for epochs `for epoch in sampler.epochs(%s):`"
 )
 

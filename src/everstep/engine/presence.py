@@ -241,7 +241,8 @@ class Presence:
                 # an upgrade resolves that, and this loop waits with it.
                 if not self._client.waits_for_upgrade:
                     raise LighthouseUnreachable(
-                        f"the link to {lighthouse} neither opened nor failed; is this host stopped?"
+                        f"the link to {lighthouse} neither opened nor failed within the connect "
+                        "timeout; was this host paused?"
                     )
         except BaseException:
             self._client.close()
@@ -506,9 +507,9 @@ class Presence:
     def on_message(self, message: ToMember) -> None:
         assert self._driver is not None
         if isinstance(message, Notice) and self.replica.member in message.victims:
-            # The lighthouse is evicting this member, perhaps because it looks stuck. So does a
-            # script that spends long in an exception handler inside the Manager's block. If the
-            # exception is recorded, the agent gives the script time to clean up.
+            # The lighthouse is evicting this member, perhaps because it looks stuck. A script also
+            # looks stuck if it spends long in an exception handler inside the Manager's block.
+            # Record that exception, so that the agent gives the script time to clean up.
             error = handled_error()
             write_error(error, error.__traceback__ if error is not None else None)
         self._driver.receive(message)

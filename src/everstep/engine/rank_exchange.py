@@ -47,12 +47,14 @@ class RankExchange:
                     raise _Interrupted
             waited_s = time.monotonic() - began_at
             if waited_s > WAIT_MAX_S:
-                raise GroupFailed("the other ranks of this replica group did not answer")
+                raise GroupFailed(
+                    f"the other ranks of this replica group did not answer within {WAIT_MAX_S:g} s"
+                )
             if waited_s > WARN_AFTER_S and not has_warned:
                 has_warned = True
                 presence.log.warning(
-                    "waiting: the other ranks of this group, to make their Checkpointer or to read "
-                    "their part of a checkpoint"
+                    "waiting: the other ranks of this group have yet to make their Checkpointer, "
+                    "or to read their part of a checkpoint"
                 )
 
         try:

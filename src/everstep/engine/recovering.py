@@ -108,7 +108,8 @@ def _check_same_setup(claims: Sequence[RankClaim], rank: int) -> None:
     if claims[rank].transport != first.transport:
         raise ConfigError(
             f"this member recovers live state by recovery_transport={claims[rank].transport!r}, "
-            f"the others by {first.transport!r}: start every replica group with the same"
+            f"the others by {first.transport!r}: start every replica group with the same "
+            "recovery_transport"
         )
 
 
@@ -130,7 +131,7 @@ class Recovery:
         self._rank = 0
         # The newest failure round at the time when this rank last began to build a process group.
         self._round = NO_ROUND
-        # For each member, the address at which its rank with our rank number serves the state.
+        # For each member, the address at which this rank's counterpart there serves the state.
         self._addresses: Sequence[str] = ()
         # The fetched state that waits to be applied, and the text to log about it then.
         self._fetched: tuple[dict[str, object], str] | None = None
@@ -192,9 +193,8 @@ class Recovery:
         self._evictions_at_load = evictions
         if self._is_torn:
             raise RecoveryFailed(
-                "a new history was to begin with this process's weights, but a transfer of live "
-                "state that did not end has overwritten a part of them: start this replica group "
-                "again"
+                "a new history was to begin with this process's weights, but an unfinished "
+                "transfer of live state has overwritten some of them: restart this replica group"
             )
         self.catch_up.note_state_held()
 
@@ -397,7 +397,7 @@ class Recovery:
         """Return the snapshot to lend.
 
         If the state cannot be lent, this returns a refusal for the joiner, and this rank trains on.
-        The exception is a history that has no step yet: then the error is raised.
+        But if the history has no step yet, the error is raised instead.
         """
         lineage = plan.lineage
         if joiner in plan.partial:
@@ -470,12 +470,12 @@ class Recovery:
         is_in_place = self._may_overwrite(move)
         fetch = presence.transport.fetch(transfer, Arrival(own, in_place=is_in_place))
         report = fetch.report
-        first = RecoveryReport(
+        template = RecoveryReport(
             quorum_id=move.quorum.id, step=step, transport=presence.transport.name
         )
         with (
             presence.fetching(fetch, move.quorum.id),
-            reporting_progress(first, names, report, self._publish_report),
+            reporting_progress(template, names, report, self._publish_report),
         ):
             if is_in_place:
                 self._is_torn = True

@@ -213,9 +213,9 @@ class Reducer:
                 differing = differing or self.late_entries.lacking
         if differing:
             self._engine.script_differs(
-                f"{', '.join(differing[:4])}: not in every replica group's module. Build it "
-                "alike everywhere; if the script changes it later, as by pruning, let "
-                "manager.current_step() say when"
+                f"{', '.join(differing[:4])}: not in every replica group's module. Build the "
+                "module the same way in all groups; if the script changes it later, for example by "
+                "pruning, let manager.current_step() decide when"
             )
         self._find_copies()
         if not self._are_weights_shared:
@@ -268,6 +268,7 @@ class Reducer:
 
     def _find_copies(self) -> None:
         """Find out whether the other ranks of this group hold copies of the module."""
+        # The Copies are closed when the Manager ends, so look again after it has been restarted.
         if self._has_looked_for_copies and (self._copies is None or self._copies.is_open):
             return
         self._has_looked_for_copies = True
@@ -355,8 +356,8 @@ class Reducer:
             self._may_overlap = False
             if backward.launched:
                 why = (
-                    "a gradient came in parts, and the first was reduced already; from now on it "
-                    "waits for all"
+                    "a gradient came in parts, and the first part had already been reduced; from "
+                    "now on the reduction waits for the end of the backward pass"
                 )
                 self._engine.report_error(RuntimeError(why))
         backward.arrived.add(id(parameter))
@@ -394,8 +395,9 @@ class Reducer:
         # `accumulated` is the number of batches that `sampler.steps()` has handed out in this step.
         if self.passes and self._engine.step_so_far.accumulated:
             raise ConfigError(
-                "the gradients of this step are averaged already: with steps() call backward() "
-                "once for each batch, before you take the next one; add up a batch's losses first"
+                "the gradients of this step are averaged already: with steps(), call backward() "
+                "once for each batch, before you take the next one. If a batch has several losses, "
+                "add them up first"
             )
         self._reduce_rest()
         self._overlaps = self._may_overlap and self._engine.modules.is_only_one

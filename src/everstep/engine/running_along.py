@@ -25,10 +25,10 @@ from everstep.engine.whole_members import WholeMembers
 from everstep.errors import StepInterrupted
 
 _ELSEWHERE = (
-    "its script is at another place than the others' after step {step}: {line} begins {own}, "
-    "where they have {theirs}. Call backward() and manager.allreduce in all groups at the same step: let "
-    "manager.current_step() decide, not a count of the script's own. Begin each iteration with "
-    "manager.start_step()"
+    "after step {step}, its script is not where the others' scripts are: {line} begins {own}, "
+    "while they begin {theirs}. Call backward() and manager.allreduce in all groups at the same "
+    "step: let manager.current_step() decide when, not the script's own counter. Begin each "
+    "iteration with manager.start_step()"
 )
 
 

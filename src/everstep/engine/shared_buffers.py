@@ -164,13 +164,14 @@ class SharedBuffers:
         """Broadcast the buffers from rank 0 within this group, and then from the first group."""
         # Each of the two broadcasts may append a snapshot. The last one is written to the module.
         received: list[torch.Tensor] = []
+        groups_snapshot = own
         if copies is not None:
-            own = _broadcast_from_rank_0(own, copies)
-            received.append(own)
+            groups_snapshot = _broadcast_from_rank_0(own, copies)
+            received.append(groups_snapshot)
         if not self._engine.is_alone:
             what = "the buffers for a forward pass"
             self._engine.reduce_optional(
-                Broadcast(own, self._engine.is_first_in, received.append, what)
+                Broadcast(groups_snapshot, self._engine.is_first_in, received.append, what)
             )
         if not self._engine.stepper.makes_optional:
             # The broadcast was dropped: the groups turned out to make different forward passes.

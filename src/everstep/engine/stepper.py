@@ -224,8 +224,8 @@ class Stepper:
         """Settle again if a failure has come since the current attempt was begun.
 
         Other members may be blocked in that attempt until this one builds the new process group.
-        Between two attempts nobody is, and this does nothing. To begin an attempt would save the
-        state and lend it to joiners, while the script may have other weights swapped in.
+        Between two attempts nobody is blocked, and this does nothing. It must not begin an attempt:
+        that would save and lend the state, while the script may have other weights swapped in.
         """
         if self._begun is not None:
             self._drive(lambda move: isinstance(move, Reduce))
@@ -624,6 +624,7 @@ class Stepper:
             self.recovery.steps_committed += 1
         contributions = self.contributions if outcome.committed else Contributions()
         first_header = self._attempt.headers[0]
+        first_groups = 0 if first_header.is_of_backward else len(first_header.contributions)
         self._journal.clear()
         self._begun = None
         self._attempt = _Attempt()
@@ -636,9 +637,7 @@ class Stepper:
             contributions=contributions,
             saves=outcome.saves,
             is_left_out=outcome.has_lost_state,
-            first_reduction_groups=0
-            if first_header.is_of_backward
-            else len(first_header.contributions),
+            first_reduction_groups=first_groups,
             ran_along=begun.is_partial,
             lets_in=outcome.lets_in,
             listeners=begun.partial_members,
@@ -655,21 +654,22 @@ class Stepper:
 
 
 _HOW_TO_KEEP_SCRIPTS_ALIKE = (
-    "Freeze and unfreeze layers, call backward() and manager.allreduce in all groups at the same "
-    "step: let manager.current_step() decide, not a count of the script's own or this group's "
-    "data. Run a forward pass of one group alone under torch.no_grad()"
+    "All groups must freeze and unfreeze layers, and call backward() and manager.allreduce, at the "
+    "same steps: let manager.current_step() decide when, not the script's own counter or this "
+    "group's data. If only one group makes a forward pass, run it under torch.no_grad()"
 )
 
 
 _OTHER_FORWARD_PASSES = (
-    "the replica groups make different numbers of forward passes with gradients, so these can no "
-    "longer send the module's buffers. From now on a forward pass takes those that the first group "
-    "had at the last step. To avoid that, run a pass of one group alone under torch.no_grad()"
+    "the replica groups make different numbers of forward passes with gradients, so these passes "
+    "can no longer broadcast the module's buffers. From now on a forward pass uses the buffers "
+    "that the first group had at the last step. To avoid that, run any pass that only one group "
+    "makes under torch.no_grad()"
 )
 
 
 _OVERRULED = (
-    "this group's script would step with %s. The settings of group %s count, which has been in "
-    "the job for longest. Compute such settings from manager.current_step(): a count of the "
-    "script's own begins anew when a group comes back"
+    "this group's script would step with %s. The settings of group %s are used instead, since it "
+    "has been in the job longest. Compute such settings from manager.current_step(): the script's "
+    "own counter starts over when a group restarts"
 )

@@ -225,7 +225,8 @@ class GroupFetch:
             size = int.from_bytes(self._pair.receive_now(_SIZE_BYTES), "little")
             if not 0 < size <= Limits().manifest_bytes:
                 raise RemoteProtocolError(
-                    f"a manifest of {size} bytes; at most {Limits().manifest_bytes} are accepted"
+                    f"the donor has announced a manifest of {size} bytes; from 1 to "
+                    f"{Limits().manifest_bytes} are accepted"
                 )
             self._arrival.begin(self._pair.receive_now(size))
             if self._arrival.chunk_count:

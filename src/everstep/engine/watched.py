@@ -25,7 +25,7 @@ from everstep.recovery.snapshot import memory_of
 
 # Scripts change these settings of an optimizer while they train.
 _CHANGEABLE_SETTINGS = ("lr", "weight_decay", "momentum", "betas")
-# A model gets at most one part for each this many bytes, which take 5 us to read.
+# A small model is divided into fewer parts, each of about this size. Reading one takes 5 us.
 PART_BYTES_MIN = 64 << 10
 
 
