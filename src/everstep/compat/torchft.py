@@ -88,8 +88,8 @@ class Manager(everstep.train.manager.Manager):
         _check_options("Manager", not_needed)
         if world_size_mode is not WorldSizeMode.DYNAMIC:
             raise ConfigError(
-                "Everstep trains with all groups that are there. "
-                "For steps that always have as many samples use "
+                "Everstep trains with all groups that are present, so world_size_mode must be "
+                "DYNAMIC. To have the same number of samples in every step, use "
                 "everstep.DistributedSampler(global_batch_size=...)"
             )
         super().__init__(

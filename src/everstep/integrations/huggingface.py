@@ -55,8 +55,8 @@ def prepare(trainer: Any, **manager: Any) -> None:
     if args.n_gpu > 1:
         command = everstep_command("run", "SCRIPT", nproc_per_node=args.n_gpu)
         raise ConfigError(
-            f"this Trainer would use {args.n_gpu} GPUs from one process: start a process for each, "
-            f"by `{command}`"
+            f"this Trainer would use {args.n_gpu} GPUs from one process: start a process for each "
+            f"with `{command}`"
         )
     unsupported = {
         "FSDP": trainer.is_fsdp_enabled,

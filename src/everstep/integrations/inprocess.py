@@ -130,7 +130,7 @@ class Wrapper:
         if unknown := sorted(needless.keys() - _IGNORED_ARGUMENTS):
             raise TypeError(f"Wrapper has no argument {', '.join(unknown)}")
         if needless:
-            _log.info("Wrapper: %s mean nothing here", ", ".join(sorted(needless)))
+            _log.info("Wrapper: these arguments are ignored: %s", ", ".join(sorted(needless)))
         self._terminate = terminate
         self._is_enabled = enabled
         self._restartable = restartable(
@@ -223,11 +223,13 @@ class _RetryController(_Hook):
     def __call__(self, state: State) -> State:
         if self._max_iterations is not None and state.iteration >= self._max_iterations:
             raise NotRestarted(
-                f"RetryController: {state.iteration} iterations of {self._max_iterations}"
+                f"RetryController: {state.iteration} of {self._max_iterations} iterations "
+                "are used up"
             )
         if state.world_size < self._min_world_size:
             raise NotRestarted(
-                f"RetryController: {state.world_size} ranks of at least {self._min_world_size}"
+                f"RetryController: only {state.world_size} ranks of at least "
+                f"{self._min_world_size} are active"
             )
         return state
 

@@ -151,8 +151,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
                 )
             if getattr(trainer, "_val_check_time_interval", None) is not None:
                 raise ConfigError(
-                    "val_check_interval counts batches here: "
-                    "a time would come to each group elsewhere"
+                    "val_check_interval cannot be a duration, since each group would reach it at "
+                    "a different step: give a number of batches"
                 )
             self._trainer = trainer
             self._manager = make_manager(self.root_device, self._manager_arguments)
@@ -179,8 +179,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         ):
             command = everstep_command("run", "SCRIPT", nproc_per_node=count)
             raise ConfigError(
-                f"this Trainer has {count} devices, and one process uses one of them: start a "
-                f"process for each, by `{command}`, or write Trainer(devices=1)"
+                f"this Trainer has {count} devices, but a process uses only one: start a "
+                f"process for each with `{command}`, or write Trainer(devices=1)"
             )
 
     def _setup_model(self, model: torch.nn.Module) -> torch.nn.Module:
@@ -206,7 +206,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             return dataloader
         if self._loader is not None:
             raise ConfigError(
-                "Everstep shares out one training loader, which stays: give the Trainer no more"
+                "Everstep divides a single training loader among the groups, and cannot replace "
+                "it later: give the Trainer only one, and do not reload it"
             )
         self._loader = SharedLoader(self._manager, dataloader, seed=self._seed)
         if self._checkpoint:

@@ -59,7 +59,8 @@ def __getattr__(name: str) -> Callable[[], Any]:
     module, _, function = name.rpartition(".")
     if not module:
         raise ConfigError(
-            f"--config {name} lacks the module that you gave before: --config llama3.{name}, say"
+            f"--config {name} lacks the module: put your former --module in front of it, as in "
+            f"--config llama3.{name}"
         )
     load_config = importlib.import_module("torchtitan.config").ConfigManager()._load_config
     return lambda: over_groups(load_config(["--module", module, "--config", function])[0])
@@ -129,13 +130,13 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         global_batch_size = config.training.global_batch_size
         if global_batch_size > 0 and global_batch_size % groups:
             raise ConfigError(
-                f"training.global_batch_size={global_batch_size} is no multiple of the {groups} "
-                "replica groups"
+                f"training.global_batch_size={global_batch_size} is not divisible by the number "
+                f"of replica groups, {groups}"
             )
         self._passes_in_step = 0
         # The number of tokens in the current step, averaged over the groups.
         self._mean_tokens = torch.zeros((), device="cpu")
-        # The trainer gets this group's share of the global batch size.
+        # The trainer gets this group's share of the global batch size, or _NOT_SET if none is set.
         group_batch_size = max(_NOT_SET, global_batch_size // groups)
         super().__init__(
             dataclasses.replace(
@@ -420,8 +421,8 @@ class _ShardedData(ShardedLoader[int]):
         if state["groups"] != self._groups:
             raise ConfigError(
                 f"the checkpoint's data is divided among {state['groups']} replica groups, "
-                f"and there are {self._groups}: start as many, or begin the data again with "
-                "--checkpoint.exclude_from_loading dataloader"
+                f"but this job has {self._groups}: start the same number of groups, or read the "
+                "data from its beginning with --checkpoint.exclude_from_loading dataloader"
             )
         super().load_state_dict(state[self._key])
 

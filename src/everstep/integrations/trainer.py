@@ -39,7 +39,7 @@ def override_methods(owner: Any, *methods: Callable[..., Any]) -> None:
             library = type(owner).__module__.partition(".")[0]
             raise ConfigError(
                 f"this version of {library} has no {type(owner).__name__}.{name}: "
-                "`everstep help trainers` says which"
+                "`everstep help trainers` lists the tested versions"
             )
         setattr(owner, name, functools.partial(method, original))
 
@@ -97,7 +97,7 @@ class SharedLoader:
         is_known = type(batch_sampler) is BatchSampler and (is_random or is_sequential)
         if not is_known or isinstance(loader.dataset, IterableDataset):
             raise ConfigError(
-                "Everstep shares out samples over the replica groups, at random or in their order: "
+                "Everstep divides the samples among the replica groups, shuffled or in order: "
                 "give the Trainer a dataset with a length, and no sampler of your own "
                 "(for Hugging Face's: train_sampling_strategy='random' or 'sequential')"
             )

@@ -213,7 +213,7 @@ class NodeMachine:
 
     @property
     def why_dissolved(self) -> str:
-        """Why the last round ended, or "" if it has not, or this node has joined anew or left."""
+        """Why the last round ended, or "" if it has not, or this node has rejoined or left."""
         return self.dissolved.reason if self.dissolved is not None else ""
 
     @property

@@ -153,7 +153,7 @@ class RendezvousMachine:
             if self._exclusions.admit(event.node):
                 out.append(Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node)))
         elif isinstance(event, StopSeating):
-            # If no node is here, the stop would only hit the next run of the job.
+            # The stop is ignored if no node is here, since it would only hit the job's next run.
             if self.is_seating:
                 assert self._seats is not None
                 out += self._seats.end(event.why, is_stopped=True)
@@ -501,7 +501,7 @@ class RendezvousMachine:
 
     def _exclude(self, name: str, reason: str) -> list[Effect]:
         if not self._exclusions.add(name, reason):
-            why = "it is already, or too many are"
+            why = "it is excluded already, or the list of excluded nodes is full"
             return [Log("node not excluded", {"node": name, "why": why})]
         event = JobEvent(
             kind=EventKind.NODE_EXCLUDED,

@@ -79,7 +79,8 @@ class NodeRoster:
             node = Node(spec=spec, link=link)
             self.nodes[spec.node_id] = node
         else:
-            self._by_link.pop(node.link or 0, None)
+            if node.link is not None:
+                self._by_link.pop(node.link, None)
             node.spec = spec
             node.link = link
         self._by_link[link] = spec.node_id
@@ -104,9 +105,9 @@ class NodeRoster:
         if node.link is not None:
             self._by_link.pop(node.link, None)
         self.detector.forget(node_id)
-        # The entry is deleted only if it names this node, so 0 is a harmless placeholder for None.
-        number = node.spec.infrastructure_rank or 0
-        if self._by_infrastructure_rank.get(number) == node_id:
+        # Another node may have taken this number while this one was disconnected.
+        number = node.spec.infrastructure_rank
+        if number is not None and self._by_infrastructure_rank.get(number) == node_id:
             del self._by_infrastructure_rank[number]
         return node
 
@@ -118,7 +119,7 @@ class NodeRoster:
     def why_invalid(self, hello: NodeHello) -> str:
         """Return why a new node's settings are invalid or conflict with the others', or ""."""
         if len(self.nodes) >= NODES_MAX:
-            return f"{NODES_MAX} nodes are here, the limit"
+            return f"this rendezvous already has {NODES_MAX} nodes, which is the limit"
         return (
             _names_or_sizes_error(hello.node)
             or _last_round_error(hello.last)
@@ -162,7 +163,7 @@ class NodeRoster:
             if value_here != value_elsewhere:
                 return (
                     f"{name} is {_as_typed(value_here)} here and {_as_typed(value_elsewhere)} on "
-                    "the other nodes: start all of them alike"
+                    "the other nodes: start all of them with the same value"
                 )
         return ""
 
@@ -174,17 +175,20 @@ def _names_or_sizes_error(spec: NodeSpec) -> str:
             "characters"
         )
     if not 1 <= spec.min_nodes <= spec.max_nodes <= NODES_MAX:
-        return f"nnodes {spec.min_nodes}:{spec.max_nodes}: give 1 <= min <= max <= {NODES_MAX}"
+        return (
+            f"nnodes {spec.min_nodes}:{spec.max_nodes} is invalid: it must satisfy "
+            f"1 <= min <= max <= {NODES_MAX}"
+        )
     longest_name = max(len(spec.nonce), len(spec.domain), len(spec.machine))
     if longest_name > REPLICA_ID_CHARS_MAX or spec.domain_size < 0:
         return (
-            f"nonce, topology, machine: at most {REPLICA_ID_CHARS_MAX} characters; "
-            "topology_size: not negative"
+            f"nonce, topology and machine may each have at most {REPLICA_ID_CHARS_MAX} characters, "
+            "and topology_size must not be negative"
         )
-    if len(spec.role) > REPLICA_ID_CHARS_MAX or not 1 <= spec.local_world_size <= WORKERS_MAX:
-        return (
-            f"a role of {len(spec.role)} characters, or {spec.local_world_size} workers, cannot be"
-        )
+    if len(spec.role) > REPLICA_ID_CHARS_MAX:
+        return f"the role has {len(spec.role)} characters; the limit is {REPLICA_ID_CHARS_MAX}"
+    if not 1 <= spec.local_world_size <= WORKERS_MAX:
+        return f"this node has {spec.local_world_size} workers; it must have 1 to {WORKERS_MAX}"
     return ""
 
 
@@ -194,11 +198,14 @@ def _last_round_error(last: RoundInfo | None) -> str:
         return ""
     if not 0 < last.round.n <= ROUNDS_MAX or not 0 <= last.rank < last.size <= NODES_MAX:
         return (
-            f"a last round of number {last.round.n}, rank {last.rank} and size {last.size} "
-            "cannot have been"
+            f"this node reports an impossible last round: number {last.round.n}, rank {last.rank}, "
+            f"size {last.size}"
         )
     if len(last.store) > ADDRESS_CHARS_MAX or len(last.round.life) > LIFE_CHARS_MAX:
-        return "a last round with a store's address, or a lighthouse, of too many characters"
+        return (
+            "this node reports an invalid last round: the store's address may have at most "
+            f"{ADDRESS_CHARS_MAX} characters, and the lighthouse's id at most {LIFE_CHARS_MAX}"
+        )
     return ""
 
 
@@ -208,8 +215,10 @@ def _limits_error(hello: NodeHello) -> str:
         value = getattr(spec, name)
         if not 0 <= value <= DURATION_MAX_S:
             return f"{name} is {value}; it must be from 0 to {DURATION_MAX_S:g}"
-    if not 0 <= spec.min_healthy <= spec.max_nodes or not 0 <= hello.restarts <= ROUNDS_MAX:
-        return f"min_healthy {spec.min_healthy} or {hello.restarts} restarts cannot be"
+    if not 0 <= spec.min_healthy <= spec.max_nodes:
+        return f"min_healthy is {spec.min_healthy}; it must be from 0 to {spec.max_nodes}"
+    if not 0 <= hello.restarts <= ROUNDS_MAX:
+        return f"the count of restarts is {hello.restarts}; it must be from 0 to {ROUNDS_MAX}"
     return ""
 
 

@@ -45,7 +45,7 @@ from everstep.core.rendezvous.rendezvous_nodes import (
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import NAMES_MAX, RendezvousRound
 
-_WENT_ON_WITHOUT = "the others went on without this node, of which nothing was heard"
+_WENT_ON_WITHOUT = "the others went on without this node, since nothing was heard from it"
 
 
 class Stage(enum.Enum):
@@ -176,8 +176,12 @@ class Rounds:
             # The answer belongs to a round that was abandoned.
             return []
         if not 0 < len(address) <= ADDRESS_CHARS_MAX or not address.isprintable():
+            why = (
+                f"the address of its store has {len(address)} characters; it must have 1 to "
+                f"{ADDRESS_CHARS_MAX} printable ones"
+            )
             # The address came over the node's link, so `or 0` is only for the type checker.
-            return [Close(node.link or 0, f"an address of {len(address)} characters for its store")]
+            return [Close(node.link or 0, why)]
         self.stage = Stage.COMPLETE
         self._store_address = address
         self.host_deadline = None
@@ -389,7 +393,7 @@ class Rounds:
         """
         out: list[Effect] = []
         if self.stage is Stage.COMPLETE and self.round is not None and self.round.n < last.round.n:
-            out += self.dissolve("a later round stands")
+            out += self.dissolve("a node has come back from a later round")
         if self.stage is Stage.FORMING:
             self.stage = Stage.COMPLETE
             self.round = last.round

@@ -144,6 +144,7 @@ class RestartBudget:
             self._futile_starts[group] = 0
             return None
         if furthest_step == 0:
+            # Before the first step, only starts that raise the same exception in a row are counted.
             if raised != self._last_exception.get(group, ""):
                 self._last_exception[group] = raised
                 self._futile_starts[group] = 0

@@ -72,8 +72,8 @@ from everstep.core.types import LocalProtocolError
 _FIRST_DRAIN_TEXT = "workers are asked to leave; a second signal kills them"
 _SECOND_DRAIN_TEXT = "workers are killed"
 _ABANDONED_TEXT = (
-    "workers did not end after SIGKILL: what they hold cannot be had again without a restart of "
-    "the host"
+    "workers did not end after SIGKILL: the resources that they hold can be freed only by "
+    "restarting the host"
 )
 _NO_LIGHTHOUSE_TEXT = "its workers failed, and there is no lighthouse to ask"
 
@@ -195,7 +195,7 @@ class RestartMachine:
 
     def __init__(self, config: RestartConfig) -> None:
         if not config.groups or config.workers < 1:
-            raise LocalProtocolError("a node without groups or workers")
+            raise LocalProtocolError("a node needs at least one group and one worker")
         self._config = config
         self._budget = make_budget(config.budget)
         self._groups = {name: _Group(name) for name in config.groups}
@@ -219,8 +219,8 @@ class RestartMachine:
         elif isinstance(event, JobFinished):
             # This applies only under `--max-restarts auto`.
             self._ends_paused_groups = self._config.budget.is_automatic
+        # Events may still come for a group that this node has moved away from. They are ignored.
         elif event.group in self._groups:
-            # Events may still come for a group that this node has moved away from.
             actions += self._on_group_event(self._groups[event.group], event, now)
         return actions + self.tick(now)
 
@@ -274,7 +274,8 @@ class RestartMachine:
             case NodesWait():
                 is_min_healthy = self._config.policy is RestartPolicyName.MIN_HEALTHY
                 if group.stage is GroupStage.RUNNING and not is_min_healthy:
-                    return self._restart_for_free(group, "nodes wait for which there is room", now)
+                    reason = "other nodes wait, and the next round has room for them"
+                    return self._restart_for_free(group, reason, now)
             case Closed():
                 return self._on_closed(group, event, now)
             case JoinFailed(_, code, why):

@@ -91,5 +91,5 @@ def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str,
         return {"outcome": "finished", "why": ""}
     who = f"group {last_group}: " if last_group else ""
     # `ended` means that every group in the quorum has left on purpose.
-    before = "the other groups had left in order; " if job["ended"] else ""
+    before = "the other groups had left on purpose; " if job["ended"] else ""
     return {"outcome": "failed", "why": f"{before}{who}{last['why']}"}

@@ -130,6 +130,7 @@ class NodeBook:
         if group.ended is None or group.ended.exit_code == CODE_OK:
             group.ended = NodeNews(exit_code=news.exit_code, why=news.why[:TEXT_CHARS_MAX])
         group.ended_on[node.spec.node_id] = None
+        # `gone` clears `_ended_last`, so it must be called first.
         self.gone(link)
         self._ended_last = node.group
 

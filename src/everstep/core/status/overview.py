@@ -39,11 +39,11 @@ class RecoveryBook:
         While steps go well there is no report, and nothing is done.
         """
         if report is None:
-            return self.gone(member, "it says no more of it")
+            return self.gone(member, "the member no longer reports this recovery")
         out: list[Effect] = []
         before = self._reports.get(member)
         if before is None or report.quorum_id > before.quorum_id:
-            out += self.gone(member, "it began another one")
+            out += self.gone(member, "the member began another recovery")
             out.append(_recovery_event(EventKind.RECOVERY_STARTED, member, report))
             # This is a new recovery, so its counters are compared with zero.
             before = RecoveryReport(quorum_id=report.quorum_id, step=report.step)

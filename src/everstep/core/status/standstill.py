@@ -35,7 +35,7 @@ def of_group(
             "since": round(at - stall["for_s"], 3),
             "is_well": False,
             "why": stall["where"],
-            **as_entries(advice("if that is no long validation or upload, ", remedy)),
+            **as_entries(advice("unless that is a long validation or upload, ", remedy)),
             "stacks": stall["stacks"],
         }
     # The rest is about a group that runs its script, but does not train with the others yet.
@@ -44,12 +44,12 @@ def of_group(
         return {}
     steps = "its first steps" if member["steps"] < STEPS_ENOUGH else "a step"
     if member["activity_s"] < FIRST_STEPS_S:
-        return {"why": f"it is in {steps}", "next": "it joins the others when it is through"}
+        return {"why": f"it is in {steps}", "next": "it joins the others when that is done"}
     where = _place_clause(member, ", ")
     return {
         "why": f"it hangs in {steps}{where}, for {member['activity_s']:.0f} s so far",
         **as_entries(
-            advice("if it only compiles there, it joins when that is done. Else ", remedy)
+            advice("if it is only compiling there, it joins when that is done. Otherwise ", remedy)
         ),
     }
 
@@ -84,7 +84,8 @@ def of_plain_job(job: Job) -> tuple[str, str]:
     world = job["rendezvous"].get("")
     is_forming = world and world["stage"] == "forming" and not world["closed"]
     if agents.get("groups") and is_forming:
-        return "waiting", f"the workers start again when enough nodes are here; {world['here']} are"
+        why = f"the workers start again when enough nodes are here ({world['here']} so far)"
+        return "waiting", why
     return "running", ""
 
 

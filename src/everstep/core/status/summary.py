@@ -233,7 +233,7 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str
     on_their_way = (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING)
     if any(record.state in on_their_way for record in records):
         return "starting", "no group has begun its first step yet"
-    return "not training", "no group is left that trains" if records else "no group has come yet"
+    return "not training", "no group is training any more" if records else "no group has come yet"
 
 
 def stall_of_members(job: Job) -> str:
@@ -309,7 +309,7 @@ def _why(record: GroupRecord, job: Job) -> str:
             return f"it trains apart from the others: {job['choice']}"
         case GroupState.STARTING:
             failed = f"it failed ({record.failure}), and " if record.failure else ""
-            return f"{failed}its processes load; its first step has not begun"
+            return f"{failed}its processes are loading; its first step has not begun"
         case GroupState.RECOVERING:
             return "it copies the model's state from the groups that train"
         case GroupState.LEAVING | GroupState.LEFT:
@@ -336,7 +336,7 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     return advice(
         f"`everstep run` does not start it again ({record.agent_action}). Fix the cause. ",
         then,
-        ", a minute after the failure or later, run there or on another node: `",
+        ", at least a minute after the failure, run this on its node or on another: `",
         command,
         "`",
     )
@@ -346,7 +346,7 @@ def _what_next(record: GroupRecord, member: Job | None, job: Job) -> str:
     """Return what happens next to the group by itself, or what the operator should do."""
     match record.state:
         case GroupState.FAILED if _has_agent(record, job):
-            return "`everstep run` cleans up, and says then whether it starts it again"
+            return "`everstep run` is cleaning up, and will then say whether it restarts the group"
         case GroupState.FAILED:
             return (
                 "no `everstep run` looks after it: if nothing else starts it again, run the "
@@ -363,7 +363,7 @@ def _what_next(record: GroupRecord, member: Job | None, job: Job) -> str:
         case GroupState.RECOVERING if member is not None and member["recovery"]:
             return progress(member["recovery"])
         case GroupState.LEFT:
-            return "nothing; start it again if it is to come back"
+            return "nothing; start it again if you want it back"
     return ""
 
 
