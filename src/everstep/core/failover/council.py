@@ -500,7 +500,10 @@ class Council:
         added = voters[-1] if len(voters) > len(current) else None
         if added is None or added == just_heard:
             return self._posts(self.raft.change_voters(voters, now))
-        return [] if just_heard else [self._poll(added.address, added.id)]
+        if just_heard is not None:
+            # Another agent has answered. Only the periodic call, without `just_heard`, polls.
+            return []
+        return [self._poll(added.address, added.id)]
 
 
 def _phase_of(entry: Entry) -> JobPhase:

@@ -63,7 +63,7 @@ class Admission:
         """Refuse the process, or welcome it as a member or as a joiner."""
         ids = (hello.report.quorum_id, hello.report.newest, hello.round)
         if any(known is not None and known.epoch > EPOCH_MAX for known in ids):
-            return [Close(link, f"beyond the bounds: no epoch is above {EPOCH_MAX}")]
+            return [Close(link, f"the Hello names an epoch above the maximum of {EPOCH_MAX}")]
         refusal = self._refusal(hello, now) or self._refusal_of_other_job(hello, now)
         out: list[Effect] = []
         if refusal is None:
@@ -89,7 +89,7 @@ class Admission:
         if not is_same and self._detector.is_watched(other.member):
             return self._answer_contender(link, hello, other, now)
         stale = other.link
-        why = "the member connected anew" if is_same else "silent; superseded by a newer process"
+        why = "the member connected again" if is_same else "silent; superseded by a newer process"
         self._roster.disconnect(stale)
         return [Close(stale, why), *self._admit(link, hello, now)]
 
@@ -137,14 +137,14 @@ class Admission:
             for peer in live_others
             if not peer.has_said_goodbye and peer.member not in self._state.leaving
         )
-        member = next(staying, None)
-        if member is None or not hello.script or member.hello.script in ("", hello.script):
+        other = next(staying, None)
+        if other is None or not hello.script or other.hello.script in ("", hello.script):
             return None
         detail = (
             f"the job here has no name, and {name} runs {hello.script}, "
-            f"{member.member.replica_id} {member.hello.script}. "
-            "If that is another job, give it a name: EVERSTEP_JOB_ID, or "
-            "`everstep run --rdzv-id`. If it is to join this one, give all of them one name"
+            f"{other.member.replica_id} {other.hello.script}. "
+            "If these are two jobs, name the new one with EVERSTEP_JOB_ID or "
+            "`everstep run --rdzv-id`. If they are one job, give all its groups the same job name"
         )
         return Refused(RefusalCode.BAD_CONFIG, detail)
 
@@ -159,9 +159,9 @@ class Admission:
         if self._config.job_id != DEFAULT_JOB_ID or hello.report.has_state or not is_one_more:
             return []
         why = (
-            f"the job here has no name, and has all the groups that were announced; {name} joins "
-            "it as one more, and takes its weights over. If this is another job, end it and give "
-            "it a name: EVERSTEP_JOB_ID, or `everstep run --rdzv-id`"
+            f"the job here has no name, and already has all the groups that were announced; {name} "
+            "joins it as one more group, and takes over its weights. If this group belongs to "
+            "another job, end that job and name it with EVERSTEP_JOB_ID or `everstep run --rdzv-id`"
         )
         return [Send(Waiting(why, is_warning=True), (link,))]
 
@@ -185,7 +185,7 @@ class Admission:
                 Send(Refused(RefusalCode.REPLICA_ID_TAKEN, detail), (link,)),
                 Close(link, detail),
             ]
-        why = f"replica_id {name} is connected from another process; checking that it lives"
+        why = f"replica_id {name} is connected from another process; checking whether that is alive"
         return [Send(Waiting(why), (link,)), Close(link, why)]
 
     def _admit(self, link: int, hello: Hello, now: float) -> list[Effect]:
@@ -196,8 +196,8 @@ class Admission:
         self._workers.pardon(hello.workers)
         out: list[Effect] = []
         member = hello.report.member
-        # An incarnation that another lighthouse gave is replaced too.
         is_new_process = member.incarnation == 0
+        # A new process gets an incarnation. So does one that has its own from another lighthouse.
         if is_new_process or hello.lighthouse != self._state.lighthouse:
             member = MemberId(member.replica_id, self._state.new_incarnation(out))
         peer = Peer(member, hello, link, heard_at=now, holds_state=hello.report.has_state)

@@ -254,8 +254,11 @@ class Agents:
             len(workers_named) > WORKERS_MAX
             or max(map(len, workers_named), default=0) > NAME_CHARS_MAX
         ):
-            bounds = f"{WORKERS_MAX} workers of one agent, names of {NAME_CHARS_MAX} characters"
-            return [Close(link, f"beyond the bounds: {bounds}")]
+            why = (
+                f"an agent may report at most {WORKERS_MAX} workers, "
+                f"with names of at most {NAME_CHARS_MAX} characters"
+            )
+            return [Close(link, why)]
         match message:
             case WorkersRunning(workers):
                 self._book.runs(link, workers)
@@ -368,7 +371,7 @@ class Agents:
             return self._judge_silent_member(peer, now) if not peer.unvouched else []
         if process_state in STOPPED_STATES:
             self._detector.forget(peer.member)
-            why = f"nothing is heard, and its process is stopped (state {process_state})"
+            why = f"it is silent, and its process is stopped (state {process_state})"
             return self._reconfigurer.suspect(peer.member, Cause.SILENT, why, now)
         if process_state in GONE_STATES:
             return self._worker_ended(WorkerEnded(worker, "its process is gone"), now)

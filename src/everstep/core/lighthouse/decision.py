@@ -74,12 +74,13 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
     if view.may_return and all(m in view.departed for m in survivors):
         first = next(iter(view.may_return))
         return Pending(
-            f"only members that leave the job answer, and others may come back, {first} among them"
+            "only members that are leaving the job have answered with the state; "
+            f"others may come back, {first} among them"
         )
     for proposal in view.proposals:
         if proposal.id > view.current.id and not _cannot_be_running(proposal, survivors, view):
             return Pending(
-                f"proposal {proposal.id} may be in force among members that do not answer"
+                f"proposal {proposal.id} may have been adopted by members that do not answer"
             )
     return Won(survivors)
 

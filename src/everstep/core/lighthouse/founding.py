@@ -18,7 +18,7 @@ BROADCAST_INTERVAL_S = 1.0
 JOB_FINISHED = Refused(
     RefusalCode.JOB_FINISHED,
     "the other groups have finished this job: there is nothing left to do here. "
-    "To train anew, start it again",
+    "For a new run, start it again",
 )
 GIVEN_UP = (
     "the operator gave up the state that this group holds: start it again, from its checkpoint"
@@ -121,10 +121,10 @@ class Founding:
         if missed := way_out.waiting(state, now):
             return f"{missed}. Nothing begins beside them"
         if state.strangers:
-            return "the lighthouse learns of the job from the groups that hold its state"
+            return "the lighthouse is learning about the job from the groups that hold its state"
         return (
-            "the lighthouse's journal could not be read, so nobody knows who holds the job's "
-            "state. Nothing begins beside them before all groups are here. "
+            "the lighthouse's journal could not be read, so nobody knows which groups hold the "
+            "job's state. Nothing begins beside them until all groups are here. "
             f"{way_out.how_to_begin_anew(state.config)}"
         )
 

@@ -49,7 +49,7 @@ def judge_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool)
         is_older = leaver_beat.steps > newcomer_beat.steps + 1
         is_waiting = leaver_beat.activity is Activity.WAITING
         if is_older and is_waiting and leaver_beat.activity_s >= limit_s:
-            detail = f"groups that are to leave have waited {limit_s:.0f} s for its first steps"
+            detail = f"groups that must leave have waited {limit_s:.0f} s for its first steps"
             return Stuck(newcomer.member, detail, Cause.WARMING_UP)
     return None
 

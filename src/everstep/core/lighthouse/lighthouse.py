@@ -253,7 +253,8 @@ class LighthouseMachine:
             case Ready():
                 if self._state.round is not None and message.round == self._state.round.id:
                     if message.report.member != peer.member:
-                        return [Close(link, f"Ready of {message.report.member} from {peer.member}")]
+                        why = f"{peer.member} sent a Ready in the name of {message.report.member}"
+                        return [Close(link, why)]
                     peer.holds_state = message.report.has_state
                     peer.is_away = message.report.is_away
                     out += self._reconfigurer.ready(message.report, now)
@@ -334,7 +335,7 @@ class LighthouseMachine:
     def _clear_if_progressing(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
         """Clear the suspicion against a stuck member that makes progress again before the Grant.
 
-        That member may be the only one with the state.
+        Leaving it out could lose the job's state, since it may be the only member that has it.
         """
         state = self._state
         is_undecided = (
@@ -475,7 +476,8 @@ class LighthouseMachine:
         self._joiners.pop(peer.member, None)
         self._detector.forget(peer.member)
         out: list[Effect] = []
-        # Any other peer was removed by a proposal, whose adoption has published MEMBER_LEFT.
+        # A peer that is neither known nor a joiner was removed by a proposal. MEMBER_LEFT was
+        # published when that proposal was adopted.
         if peer.member in state.known_members or was_joiner:
             left = of_member(
                 EventKind.MEMBER_LEFT, peer.member, quorum=state.current, evidence=message.reason

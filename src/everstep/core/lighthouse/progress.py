@@ -205,8 +205,8 @@ class ProgressJudge:
             return None
         self._times_left_out[member.replica_id] = times + 1
         detail = (
-            f"the others have waited {waited_s:.1f} s for its first steps, and go on until it is "
-            "done"
+            f"the others have waited {waited_s:.1f} s for its first steps, and go on without it "
+            "until it is done"
         )
         return Stuck(member, detail, Cause.WARMING_UP)
 

@@ -58,7 +58,7 @@ PROPOSAL_PAUSE_MIN_S = 0.01
 WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)
 # A round does not wait for a suspect with one of these causes. A closed link may still open again.
 WILL_NOT_RETURN = (*KNOWN_DEAD, Cause.SUPERSEDED)
-NOBODY_HOLDS = "every group that held the state is dead; the next one that comes begins anew"
+NOBODY_HOLDS = "every group that held the state is dead; the next group to connect starts over"
 
 
 class Reconfigurer:
@@ -101,7 +101,7 @@ class Reconfigurer:
         if member in state.suspects:
             return self._add_evidence(member, cause, now)
         if member not in state.known_members:
-            return self._evict(member, "not heard of while it waited to join: " + detail)
+            return self._evict(member, "contact was lost while it waited to join: " + detail)
         out = self._note_suspect(member, cause, detail)
         if not state.is_current(member):
             out += self._evict(member, "suspected while joining: " + detail)
@@ -132,7 +132,8 @@ class Reconfigurer:
     def _revise_cause(self, suspect: MemberId, cause: Cause) -> None:
         """Keep the stronger of a suspect's two causes (rule G1b).
 
-        Most evidence comes only once. If it were dropped, the job would wait for the dead for ever.
+        Most evidence comes only once. If it were dropped, the job would wait forever for a member
+        that is dead.
         """
         known = self._state.suspects[suspect]
         shows_it_gone = cause in GONE_FOR_CERTAIN and known not in GONE_FOR_CERTAIN
@@ -377,7 +378,7 @@ class Reconfigurer:
                 self._joiners[member] = None
                 state.note_gone(member.replica_id)
             else:
-                out += self._evict(member, "its quorum was founded anew without it")
+                out += self._evict(member, "the first quorum is formed again, without it")
         state.forget_quorums()
         state.history = ""
         return [*out, state.persist()]
@@ -393,7 +394,7 @@ class Reconfigurer:
         reports = [round_.reports[m] for m in survivors]
         out: list[Effect] = []
         for report in contradicting(reports):
-            out += self._note_suspect(report.member, Cause.CONTRADICTORY, f"it says {report}")
+            out += self._note_suspect(report.member, Cause.CONTRADICTORY, f"it reports {report}")
         survivors = tuple(m for m in survivors if m not in state.suspects)
         resolution = resolve([round_.reports[m] for m in survivors])
         kept = dict.fromkeys(survivors)
@@ -479,7 +480,7 @@ class Reconfigurer:
 
     def _why_left_out(self, member: MemberId, cause: Cause | None) -> str:
         if cause is Cause.WARMING_UP:
-            return "its first steps take long: the others go on, and it joins them when it is done"
+            return "its first steps are slow: the others go on, and it joins them when it is done"
         if cause is Cause.BROKEN_PATH:
             pause = self._state.paths.pause_of(member.replica_id)
             if pause is not None:
@@ -545,7 +546,7 @@ class Reconfigurer:
             state.evict(member)
             state.note_gone(member.replica_id)
             refusal = Refused(
-                RefusalCode.DRAINED, "the others went on without it, as was asked", member
+                RefusalCode.DRAINED, "the others went on without it, as requested", member
             )
             announcements += self._roster.send(refusal, [member])
         # Persist first: the journal must list joiners as members before they get the state.
@@ -560,8 +561,8 @@ class Reconfigurer:
         state = self._state
         assert state.current is not None
         unaware = self._roster.unaware_of(state.current)
-        groups = self._roster.split_by_known(state.current, None, unaware)
-        return [Send(Switch(state.current.id, change), links) for change, links in groups]
+        forms = self._roster.split_by_known(state.current, None, unaware)
+        return [Send(Switch(state.current.id, change), links) for change, links in forms]
 
     def next_deadline(self) -> float | None:
         """Return when to call `propose` for a proposal that was put off."""
@@ -619,8 +620,8 @@ class Reconfigurer:
         proposal = self._state.latest_proposal
         if proposal is None:
             return []
-        groups = self._roster.split_by_known(proposal, self._state.current, [member])
-        return [Send(Proposal(proposal.id, change), links) for change, links in groups]
+        forms = self._roster.split_by_known(proposal, self._state.current, [member])
+        return [Send(Proposal(proposal.id, change), links) for change, links in forms]
 
     def stop(self) -> None:
         """Make every member leave, including any that is just joining, and admit no new ones."""

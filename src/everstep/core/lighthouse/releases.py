@@ -16,8 +16,8 @@ from everstep.core.types import MemberId, RefusalCode
 # The checkpoint that it has loaded may be outdated, so the job must not begin anew from it.
 OUTLIVED = Refused(
     RefusalCode.JOB_ENDED,
-    "the workers of the other release, for which this group has waited, are gone: start it again, "
-    "so that it goes on from their newest checkpoint",
+    "this group was kept out because the job's workers ran another release, and they are gone now: "
+    "start it again, so that it goes on from their newest checkpoint",
 )
 
 

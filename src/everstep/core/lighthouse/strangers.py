@@ -48,7 +48,8 @@ class _UnseenState(msgspec.Struct):
     # The groups that were missed when the operator gave the state up, or None if nobody knew which
     # groups exist.
     missed: frozenset[str] | None
-    # These groups have started anew. State that turns up under their names may be any other.
+    # These groups have restarted. So state that turns up under their names need not be the state
+    # that was given up.
     started_anew: set[str]
 
     def has(self, group: str) -> bool:
@@ -277,7 +278,7 @@ class Strangers:
         state.are_holders_unknown = False
         peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
         are_new = [state.note_missed(group, now, branch) for group in (name, *peers)]
-        # `miss` leaves an existing entry as it is, but this group's branch may have changed.
+        # `note_missed` leaves an existing entry as it is, but this group's branch may have changed.
         state.missed[name] = Missed(now, branch)
         return [state.persist(), *out] if any(are_new) else out
 
@@ -328,14 +329,18 @@ class Strangers:
         branch = self._newest_branches(strangers)[0]
         quorum = self._quorum_of(branch)
         if quorum is None or not self._is_complete(quorum, branch, now):
-            reason = f"the lighthouse goes on from quorum {branch.newest} when all of it is heard"
+            reason = (
+                f"the lighthouse goes on from quorum {branch.newest} "
+                "once it has heard from all of that quorum's members"
+            )
             return None, way_out.waiting(state, now) or reason
         came_at = min(stranger.came_at for stranger in strangers)
         was_left_out = state.has_issued(branch.lighthouse, branch.newest)
         if was_left_out and not state.joiners and now < came_at + state.config.join_timeout_s:
-            return None, "a group that starts again may bring a checkpoint with more steps"
+            return None, "the lighthouse waits, as a restarted group may bring a later checkpoint"
         if not was_left_out and self._may_newer_state_come(quorum, now):
-            return None, "the lighthouse has lost its record, and a newer state may still connect"
+            reason = "the lighthouse has lost its record; a group with newer state may yet connect"
+            return None, reason
         return branch, ""
 
     def _may_newer_state_come(self, quorum: Quorum, now: float) -> bool:

@@ -15,7 +15,7 @@ from everstep.core.types import MemberId
 LISTED_NAMES_MAX = 8
 DAY_S = 86_400
 JUST_BEGUN = "the lighthouse has just started or moved, and waits to hear from the groups"
-NOTHING_YET = "nothing yet; a group that lives connects again within seconds"
+NOTHING_YET = "nothing yet; a group that is alive connects again within seconds"
 
 
 class Rival(msgspec.Struct, frozen=True):
@@ -29,11 +29,12 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
     """Return the groups that the job waits for because they may hold its state, and since when."""
     if state.current is None:
         # There is no quorum. A stranger counts as missed only once it has fallen silent.
-        missed = {name: missed.since for name, missed in state.missed.items()}
+        missed = {name: entry.since for name, entry in state.missed.items()}
         for name, stranger in state.strangers.items():
-            missed[name] = stranger.heard_at
             if stranger.is_here(now):
-                del missed[name]
+                missed.pop(name, None)
+            else:
+                missed[name] = stranger.heard_at
         return missed
     if state.round is None:
         return {}
@@ -61,8 +62,8 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
 def _has_started_anew(state: JobState, member: MemberId) -> bool:
     """Return whether a newer process of the member's group waits to join.
 
-    One that has fallen silent is connected, but does not wait. founding.py takes it for no proof
-    of the member's death, so the operator must be told of the group.
+    A newer process that has fallen silent is still connected, but is no longer a joiner. For
+    founding.py it does not prove the member's death, so the operator must be told about the group.
     """
     if not state.roster.is_replaced(member):
         return False
@@ -105,16 +106,16 @@ def waiting(state: JobState, now: float) -> str:
         )
     return (
         f"groups {_listed(names)} may hold the job's state, and have been missed since {since}. "
-        "Bring their processes back if they may live: starting a group again gives up what it "
-        "holds. For each that is gone for good: "
+        "Bring their processes back if they may still be alive: restarting a group discards the "
+        "state that it holds. For each group that is gone for good, run a command like "
         f"`{_command(config, 'drain', names[0])}`. {how_to_begin_anew(config)}"
     )
 
 
 def how_to_give_up(config: JobConfig, group: str) -> str:
     return (
-        "Bring its process back if it may live: starting the group again gives up what it holds. "
-        "If it is gone for good, "
+        "Bring its process back if it may still be alive: restarting the group discards the state "
+        "that it holds. If it is gone for good, "
         f"`{_command(config, 'drain', group)}` gives it up. {how_to_begin_anew(config)}"
     )
 
@@ -139,10 +140,10 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
 def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
     if not rival.groups:
-        return f"that of other processes with the same names has reached step {rival.step:,}"
+        return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"
     keep = _command(config, "keep", rival.groups[0])
-    return f"that of {noun} {_listed(rival.groups)} has reached step {rival.step:,} (`{keep}`)"
+    return f"the state of {noun} {_listed(rival.groups)} has reached step {rival.step:,} (`{keep}`)"
 
 
 def _command(config: JobConfig, name: str, *arguments: str) -> str:

@@ -325,6 +325,6 @@ class Follower(ReplicaState):
             return view.quorum
         if view.quorum_id != self._quorum_id:
             raise LocalProtocolError(
-                f"a view of quorum {view.quorum_id}, which this rank was never shown"
+                f"the leader's view names quorum {view.quorum_id}, which this rank never received"
             )
         return self.quorum

@@ -193,7 +193,9 @@ class Leader(Replica):
     def _handle_follower(self, rank: int, message: ToLeader, now: float) -> list[Effect]:
         """Handle a follower's message."""
         if not 0 < rank < self.group_size:
-            raise LocalProtocolError(f"a message of rank {rank} in a group of {self.group_size}")
+            raise LocalProtocolError(
+                f"a message from rank {rank} in a group of {self.group_size} ranks"
+            )
         self._vouching.heard_at[rank] = now
         match message:
             case RankBeat():

@@ -273,7 +273,8 @@ class Replica(ReplicaState):
     def _welcome(self, message: Welcome, now: float) -> list[Effect]:
         if self.lineage is not None and self.lighthouse not in ("", message.lighthouse):
             raise LocalProtocolError(
-                f"admitted by lighthouse {message.lighthouse}, a stranger to {self.lighthouse}"
+                f"admitted by lighthouse {message.lighthouse}, "
+                f"but this member holds state from lighthouse {self.lighthouse}"
             )
         was_welcomed = self.member.incarnation > 0 and message.lighthouse == self.lighthouse
         if was_welcomed and message.member != self.member:
@@ -330,7 +331,9 @@ class Replica(ReplicaState):
             # The members came as a difference from a list that this member does not have.
             return self._send(self.hello())
         if not next_quorum.is_member(self.member):
-            raise LocalProtocolError(f"grant {grant.quorum_id} without its receiver {self.member}")
+            raise LocalProtocolError(
+                f"grant {grant.quorum_id} leaves out its receiver {self.member}"
+            )
         action_name = self._apply_action(grant)
         # A relieved member votes on no further step, since the older members have finished the job.
         self.is_relieved = self.is_relieved or self.member in grant.relieved
@@ -383,7 +386,7 @@ class Replica(ReplicaState):
             # This member has aborted its collectives in that quorum, and the others may be past the
             # barrier. Only a failure round can give them all a new quorum.
             return self._send(
-                Failed(next_quorum.id, None, "it had left this group while its link was down")
+                Failed(next_quorum.id, None, "it had left this quorum while its link was down")
             )
         # `founding` is the first lineage of a new history, or None if the quorum begins none.
         if self.is_away and switch.founding is None:
@@ -437,7 +440,7 @@ class Replica(ReplicaState):
         self.member = MemberId(self.config.replica_id, message.incarnation)
         self._drop_state()
         self.has_dropped = False
-        self.waiting_for = "an invitation to rejoin after " + message.detail
+        self.waiting_for = f"an invitation to rejoin ({message.detail})"
         return out + self._send(self.hello())
 
     def _refused_as_stranger(self, message: Refused) -> list[Effect]:
@@ -541,7 +544,7 @@ class Replica(ReplicaState):
         self._check_lateness_at = now + LATENESS_CHECK_S
         if self._computing_s(now) <= self._setbacks.patience_s(self.plan.pace_s):
             return []
-        why = "its first steps take long: the others go on, and it joins them when it is done"
+        why = "its first steps are slow: the others go on, and it joins them when it is done"
         return self._step_aside(Setback.LATE, why, now)
 
     def _computing_s(self, now: float) -> float:
@@ -603,7 +606,7 @@ class Replica(ReplicaState):
         if self.is_partial and self._is_below_minimum(self.quorum):
             # No step can commit without this member, so the others lose nothing if they pause while
             # it takes over the whole state.
-            why = "the other groups are fewer than min_replicas, and need it at once"
+            why = "without it there are fewer groups than min_replicas, so it is needed at once"
             return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
         fields: dict[str, object] = {
@@ -747,11 +750,11 @@ class Replica(ReplicaState):
         if event.difference is Difference.NO_MAJORITY:
             self.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
             return out
-        leaving = self._leave_quorum()
+        aborts = self._leave_quorum()
         self._drop_state()
         self.has_dropped = True
         self.waiting_for = "an invitation to recover the state of the other groups"
-        return [*leaving, *out]
+        return [*aborts, *out]
 
     def _vote_ended(self, event: VoteEnded, now: float) -> list[Effect]:
         """Commit or abort the step, and adopt a proposal that all members voted for (T4)."""
@@ -770,7 +773,7 @@ class Replica(ReplicaState):
             self._note_standings(event)
         out = self._adopt_if_agreed(event)
         if is_overruled:
-            why = f"its script has objected to a step that the others made ({self.objection})"
+            why = f"its script objected to a step that the others committed ({self.objection})"
             out += self._step_aside(Setback.OBJECTED, why, now)
         return out
 

@@ -206,7 +206,7 @@ class ReplicaState:
     def _init_end(self) -> None:
         """Set up the fields that say whether and how this member's part in the job ends."""
         self.wants_to_leave = False
-        # It leaves then, even if no step boundary has come.
+        # Once asked to leave, it leaves at this time even if no step boundary has come.
         self._leave_deadline: float | None = None
         self.has_left = False
         # The older members have finished the job, so it leaves instead of casting its next vote.
@@ -427,7 +427,7 @@ class ReplicaState:
             return Return() if self.is_away and not self.stays_out else Wait(self.waiting_for)
         if self.is_frozen:
             return Wait(
-                "a group may have failed; the lighthouse asks each, and decides who goes on"
+                "a group may have failed; the lighthouse asks every group, and decides who goes on"
             )
         if self.is_in_doubt:
             return Wait("a collective failed; the lighthouse decides")
@@ -574,7 +574,7 @@ class ReplicaState:
         return out
 
     def _abort_collectives(self) -> list[Effect]:
-        """Abort this member's collectives when it leaves, since one may be without a timeout."""
+        """Abort this member's collectives when it leaves, since one may have no timeout."""
         return [Sever(self.quorum.id)] if self.quorum is not None else []
 
     def _enter(self, quorum: Quorum) -> None:
