@@ -189,7 +189,7 @@ class Fetch:
             self._drop_donor(donor, error)
         except http.client.HTTPException as error:
             self._drop_donor(
-                donor, RemoteProtocolError(f"{donor.url} does not speak our HTTP: {error!r}")
+                donor, RemoteProtocolError(f"{donor.url} sent an invalid HTTP response: {error!r}")
             )
         except Exception as error:
             # Nothing may escape this thread. `run` raises the error on the training thread.
@@ -249,7 +249,9 @@ class Fetch:
             url = urlsplit(donor.url)
             connection = http.client.HTTPConnection(url.hostname or "", url.port)
         except ValueError as error:
-            raise RecoveryFailed(f"the donor's address is {donor.url!r}: {error}") from error
+            raise RecoveryFailed(
+                f"the donor's address {donor.url!r} is invalid: {error}"
+            ) from error
         try:
             donor.call = Call((connection.host, connection.port), self._badge)
             sock = complete(
@@ -257,7 +259,7 @@ class Fetch:
             )
         except NotProven as error:
             raise RecoveryFailed(
-                f"{donor.url} is no member of this job, as it seems: {error}"
+                f"{donor.url} seems to be no member of this job: {error}"
             ) from error
         with self._changed:
             donor.sock = sock
@@ -339,7 +341,8 @@ class Fetch:
         plan = self._plan
         assert plan is not None
         for chunk in chunks:
-            # Our digest comes first, so that it is computed while the donor computes its own.
+            # A chunk from our own state has no digest in the plan until it is checked. Compute
+            # that digest before reading the primary's, so that both sides compute at the same time.
             digest = plan.digests.get(chunk) or self._arrival.own_digest(chunk)
             primary_digest = _read(response, DIGEST_BYTES)
             with self._changed:
@@ -374,7 +377,7 @@ class Fetch:
                 self._plan = ChunkPlan(wanted, len(self._donors), held)
                 self._make_primary(donor)
             elif not manifest.is_laid_out_as(self._layout):
-                raise RecoveryFailed(f"{donor.url} offers a state of another layout")
+                raise RecoveryFailed(f"{donor.url} offers a state with a different layout")
             elif self._donors[self._plan.primary].is_lost:
                 self._make_primary(donor)
 
@@ -428,7 +431,7 @@ class Fetch:
                 self._end_fetch()
                 return
             # Log only the error's text, so that no log handler keeps the error's traceback alive.
-            log.warning("recovery: %s serves no more: %s", donor.url, str(error))
+            log.warning("recovery: %s is no longer used as a donor: %s", donor.url, str(error))
             successors = [other for other in remaining if other.manifest is not None]
             # If no other donor has sent its manifest yet, the next to do so is the primary.
             if self._plan is not None and self._plan.primary == donor.number and successors:
@@ -452,7 +455,7 @@ def _get(
     response = connection.getresponse()
     if response.length is None or response.length > bytes_max:
         raise RemoteProtocolError(
-            f"an answer of {response.length} bytes; at most {bytes_max} are accepted"
+            f"the donor's answer has {response.length} bytes; at most {bytes_max} are accepted"
         )
     if response.status != http.HTTPStatus.OK:
         # Discard the body, so that the connection can take the next request.
@@ -462,7 +465,7 @@ def _get(
 
 def _read_into(response: http.client.HTTPResponse, buffer: memoryview) -> None:
     if response.readinto(buffer) != len(buffer):
-        raise ConnectionResetError("the connection was closed in the middle")
+        raise ConnectionResetError("the connection was closed in the middle of an answer")
 
 
 def _read(response: http.client.HTTPResponse, size: int) -> bytes:

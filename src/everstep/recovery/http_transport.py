@@ -310,7 +310,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
     def _send_unless_revoked(self, snapshot: Snapshot, digests: bytes) -> None:
         """Send the digests of chunks just read. Raise instead if the snapshot has been revoked."""
         if snapshot.is_revoked:
-            raise ConnectionAbortedError("withdrawn in the middle")
+            raise ConnectionAbortedError("the state was withdrawn while it was being sent")
         self.wfile.write(digests)
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002

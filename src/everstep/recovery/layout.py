@@ -52,7 +52,7 @@ _INT64_MIN = -(1 << 63)
 _UINT64_MAX = (1 << 64) - 1
 _REMEDY = (
     "only dict, list, tuple, set, deque, None, numbers, str, bytes, tensors and numpy numbers "
-    "travel; register an object whose state_dict() is made of these"
+    "can be sent; register an object whose state_dict() is made of these"
 )
 _KEY_REMEDY = (
     "use text, numbers or tuples of them. For a module or a parameter use its name, which is the "
@@ -80,7 +80,8 @@ def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]
     for name in state:
         if type(name) is not str:
             raise ConfigError(
-                f"the state's parts are called by name, not {name!r} of type {type(name).__name__}"
+                f"the name of a part of the state must be a string, not {name!r} of type "
+                f"{type(name).__name__}"
             )
     tensors: dict[str, torch.Tensor] = {}
     return msgspec.msgpack.encode(_packed(dict(state), "", 0, tensors)), tensors
@@ -214,10 +215,10 @@ def _check_tensor(tensor: torch.Tensor, path: str) -> None:
             f"{path} is a tensor of layout {layout}; make it dense before it is registered"
         )
     if tensor.dim() > DIMENSIONS_MAX:
-        raise ConfigError(f"{path} has {tensor.dim()} dimensions; at most {DIMENSIONS_MAX} travel")
+        raise ConfigError(f"{path} has {tensor.dim()} dimensions; the limit is {DIMENSIONS_MAX}")
     if tensor.is_quantized or dtype_name(tensor.dtype) not in DTYPES:
         raise ConfigError(
-            f"{path} is a {dtype_name(tensor.dtype)} tensor, quantized; "
+            f"{path} is a quantized tensor of dtype {dtype_name(tensor.dtype)}; "
             "register its int_repr and scales"
         )
     if tensor.device.type == "meta":
@@ -238,7 +239,7 @@ def _packed_array(value: object, path: str, tensors: dict[str, torch.Tensor]) ->
     if array.dtype.kind not in NUMBER_KINDS or array.dtype.itemsize > itemsize_max:
         raise ConfigError(
             f"{path} is a numpy value of dtype {array.dtype}; only numbers, bool and complex "
-            "travel, so register its tolist()"
+            "can be sent, so register its tolist()"
         )
     if isinstance(tensors, _CheckOnly):
         return None

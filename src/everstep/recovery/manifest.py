@@ -138,7 +138,8 @@ class Chunks:
         sizes = (region_bytes[region] for region in self._regions)
         self._region_starts = list(itertools.accumulate(sizes, initial=0))
         self.total_bytes = self._region_starts[-1]
-        # The end of the payload follows as the last item, so each chunk ends where the next starts.
+        # The offset of each chunk in the payload. The payload's size is appended at the end, so
+        # that every chunk, even the last, ends at the next item.
         self._chunk_starts = [0]
         was_large = False
         for begin, end in itertools.pairwise(self._region_starts):
@@ -190,7 +191,7 @@ def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
     """Decode and check a manifest. Raise RemoteProtocolError if it is invalid or too large."""
     if len(data) > limits.manifest_bytes:
         raise RemoteProtocolError(
-            f"manifest of {len(data)} bytes; at most {limits.manifest_bytes} are accepted"
+            f"the manifest has {len(data)} bytes; at most {limits.manifest_bytes} are accepted"
         )
     try:
         manifest = _decoder.decode(data)
@@ -297,7 +298,7 @@ def _large_array(parts: tuple[str, tuple[int, ...], object]) -> object:
     size = numpy.broadcast_to(numpy.empty((), dtype), shape).nbytes
     is_bytes = isinstance(data, TensorNode) and data.dtype == "uint8"
     if not is_bytes or (data.shape, data.strides) != ((size,), (1,)):  # type: ignore[attr-defined]
-        raise ValueError(f"a numpy array of {size} bytes in {data}")
+        raise ValueError(f"a numpy array of {size} bytes cannot be stored in {data}")
     return None
 
 
@@ -309,7 +310,7 @@ def _numpy_for(dtype: str) -> Any:
             "the peer's state contains numpy values; install numpy here as well"
         ) from error
     if numpy.dtype(dtype).kind not in NUMBER_KINDS:
-        raise ValueError(f"a numpy array of {dtype}")
+        raise ValueError(f"a numpy array has the dtype {dtype}, which is not numeric")
     return numpy
 
 
@@ -319,33 +320,40 @@ def _numpy_for(dtype: str) -> Any:
 def _check_header(manifest: Manifest, limits: Limits) -> None:
     if manifest.format != FORMAT or manifest.version != VERSION:
         raise RemoteProtocolError(
-            f"manifest of format {manifest.format[:40]!r} version {manifest.version}; "
-            f"this is {FORMAT!r} {VERSION}"
+            f"the manifest has format {manifest.format[:40]!r} version {manifest.version}, "
+            f"but this release reads {FORMAT!r} version {VERSION}"
         )
     if not CHUNK_BYTES_MIN <= manifest.chunk_bytes <= CHUNK_BYTES_MAX:
-        raise RemoteProtocolError(f"chunks of {manifest.chunk_bytes} bytes")
+        raise RemoteProtocolError(
+            f"the manifest has chunks of {manifest.chunk_bytes} bytes; "
+            f"{CHUNK_BYTES_MIN} to {CHUNK_BYTES_MAX} are accepted"
+        )
     if any(size < 0 for size in manifest.region_bytes):
-        raise RemoteProtocolError("a region of negative size")
+        raise RemoteProtocolError("the manifest has a region of negative size")
     payload_max = min(limits.payload_bytes, limits.chunks * manifest.chunk_bytes)
     if manifest.total_bytes > payload_max:
         raise RemoteProtocolError(
-            f"state of {manifest.total_bytes} bytes; at most {payload_max} are accepted"
+            f"the state has {manifest.total_bytes} bytes; at most {payload_max} are accepted"
         )
     if manifest.samples:
         chunks = Chunks(manifest.region_bytes, manifest.chunk_bytes).count
         if len(manifest.samples) != chunks * DIGEST_BYTES:
             raise RemoteProtocolError(
-                f"samples of {len(manifest.samples)} bytes for {chunks} chunks"
+                f"the manifest has {len(manifest.samples)} bytes of samples for {chunks} chunks; "
+                f"each chunk needs {DIGEST_BYTES}"
             )
 
 
 def _check_shape(node: TensorNode | ShardedNode) -> None:
     if len(node.shape) > DIMENSIONS_MAX or len(node.strides) != len(node.shape):
         raise RemoteProtocolError(
-            f"a tensor of {len(node.shape)} dimensions with {len(node.strides)} strides"
+            f"a tensor has {len(node.shape)} dimensions and {len(node.strides)} strides; "
+            f"the numbers must be equal, and at most {DIMENSIONS_MAX}"
         )
     if any(not 0 <= n <= _INT64_MAX for n in (*node.shape, *node.strides)):
-        raise RemoteProtocolError(f"shape {node.shape} and strides {node.strides}")
+        raise RemoteProtocolError(
+            f"a number in shape {node.shape} or strides {node.strides} is negative or too large"
+        )
     if math.prod(n or 1 for n in node.shape) * _ITEM_BYTES_MAX > _INT64_MAX:
         raise RemoteProtocolError(f"shape {node.shape} overflows")
 
@@ -359,7 +367,8 @@ def _check_tensor(node: TensorNode, region_bytes: tuple[int, ...]) -> None:
         or not 0 <= node.offset <= _INT64_MAX
     ):
         raise RemoteProtocolError(
-            f"a {node.dtype[:40]!r} tensor at {node.offset} in region {node.region}"
+            f"a tensor has an invalid dtype ({node.dtype[:40]!r}), offset ({node.offset}) "
+            f"or region ({node.region})"
         )
     # This is the index of the tensor's last element in its region.
     last = node.offset + sum(

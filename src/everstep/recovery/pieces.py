@@ -40,7 +40,8 @@ CHUNKS_WANTED = 512
 CHUNK_BYTES_LEAST = 64 << 10
 # A script needs tensors up to this size before it begins: counters, scales and generators' states.
 SMALL_BYTES = 8 << 10
-# A donor sends this as the digest of a chunk whose storage is freed. No bytes are known to have it.
+# A donor sends this as the digest of a chunk whose storage is freed. In practice, no real chunk
+# has this digest.
 _NO_DIGEST = bytes(DIGEST_BYTES)
 # This marks a tensor that belongs to no parameter that an optimizer updates. Those are sent last.
 NO_PARAMETER = math.inf

@@ -66,7 +66,7 @@ class Snapshot:
         """
         if not CHUNK_BYTES_MIN <= chunk_bytes <= CHUNK_BYTES_MAX:
             raise ConfigError(
-                f"chunk_bytes={chunk_bytes}; use {CHUNK_BYTES_MIN} to {CHUNK_BYTES_MAX}"
+                f"chunk_bytes={chunk_bytes} must be from {CHUNK_BYTES_MIN} to {CHUNK_BYTES_MAX}"
             )
         manifest, sources = lay_out(state, chunk_bytes)
         regions = [as_bytes(source) for source in sources]

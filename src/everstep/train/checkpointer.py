@@ -197,7 +197,8 @@ class Checkpointer(Checkpoints):
             )
         log.warning(
             "the ranks of this group name different folders for checkpoints: %s on rank %d, %s on "
-            "rank 0, which counts. A name made from the clock is not found at the next start",
+            "rank 0. The folder of rank 0 is used. A folder whose name contains the current time "
+            "will not be found at the next start",
             self._storage.url,
             self._rank,
             leader_url,
@@ -265,8 +266,8 @@ class Checkpointer(Checkpoints):
             url, group = next(iter(other_urls.items()))
             self._warn_on_rank_0(
                 "the replica groups name different folders for checkpoints: %s here, %s in group "
-                "%s. Unless these are one folder, give all the same: a name made from the clock is "
-                "not found at the next start",
+                "%s. Unless both paths lead to one folder, give all groups the same path. A folder "
+                "whose name contains the current time will not be found at the next start",
                 own_url,
                 url,
                 group,

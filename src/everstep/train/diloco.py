@@ -82,7 +82,7 @@ class DiLoCo:
         self.interval = sync_every // count
         check_count("delay", delay, 0, self.interval - 1)
         if not 0.0 <= alpha < 1.0:
-            raise ConfigError(f"alpha={alpha} is not within 0 and 1")
+            raise ConfigError(f"alpha={alpha} must be at least 0 and less than 1")
         if isinstance(module, DistributedDataParallel) or isinstance(optimizer, Optimizer):
             raise ConfigError(
                 "Everstep's own wrappers average in every step: pass torch's module and optimizer"
@@ -276,7 +276,8 @@ def _split(
         parts[number].agreed.append(agreed_parameter)
     if not all(part.local for part in parts):
         raise ConfigError(
-            f"the model has no {count} fragments with something to train in each: use fewer"
+            f"the model cannot be split into {count} fragments that each have a parameter to "
+            "train: use fewer"
         )
     return parts
 
@@ -302,6 +303,7 @@ def _assign_by_module(parameters: Parameters, modules: Sequence[torch.nn.Module]
     }
     if any(id(parameter) not in number_of for parameter in parameters):
         raise ConfigError(
-            "a parameter that is trained belongs to none of the fragments: it would differ for ever"
+            "a parameter that is trained belongs to none of the fragments, so it would never be "
+            "averaged: add its module to `fragments`"
         )
     return [number_of[id(parameter)] for parameter in parameters]

@@ -38,11 +38,11 @@ class Format:
     def read(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the state with defaults for the keys that it lacks.
 
-        Raises ConfigError if a newer release wrote it, or if it is no state of this kind.
+        Raises ConfigError if a newer release wrote it, or if it is not a state of this kind.
         """
         if not isinstance(state, Mapping):
             raise ConfigError(
-                f"the state of {self.owner} is a dict, and this is a {type(state).__name__}: pass "
+                f"the state of {self.owner} must be a dict, not a {type(state).__name__}: pass "
                 "what its state_dict() has returned"
             )
         version = state.get(KEY, 0)
@@ -55,8 +55,8 @@ class Format:
         missing = [key for key in self.required if key not in state]
         if missing:
             raise ConfigError(
-                f"this is no state of {self.owner}: it lacks {', '.join(map(repr, missing))}. Pass "
-                "what its state_dict() has returned"
+                f"this is not the state of {self.owner}: it lacks {', '.join(map(repr, missing))}. "
+                "Pass what its state_dict() has returned"
             )
         return copy.deepcopy(dict(self.defaults)) | dict(state)
 

@@ -283,9 +283,10 @@ class Manager(FormerMethods):
         """
         if isinstance(stateful, DataLoader | IterableDataset):
             raise ConfigError(
-                f"the position of a {type(stateful).__name__} belongs to one replica group, and no "
-                "other must take it over: read it by way of es.ShardedLoader, which keeps every "
-                "group's; an es.DistributedSampler keeps them by itself (`everstep help data`)"
+                f"the position of a {type(stateful).__name__} belongs to one replica group, and "
+                "other groups must not take it over: read it by way of es.ShardedLoader, which "
+                "keeps every group's position. An es.DistributedSampler keeps the positions by "
+                "itself (`everstep help data`)"
             )
         if not hasattr(stateful, "load_state_dict"):
             raise ConfigError(
@@ -334,7 +335,8 @@ class Manager(FormerMethods):
         engine = self._engine
         if engine.is_running:
             raise ConfigError(
-                "load the manager's state before it starts: it tells the lighthouse its step then"
+                "load the manager's state before it starts, because it reports its step to the "
+                "lighthouse at the start"
             )
         state = formats.MANAGER.read(state_dict)
         check_count("step", state["step"], 0, STEPS_MAX)

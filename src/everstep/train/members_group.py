@@ -190,8 +190,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     def send(self, *_: object) -> NoReturn:
         raise ConfigError(
-            "manager.process_group has no send and recv, since every operation is a part of all "
-            "groups' step: let every group call dist.broadcast(tensor, src, group=...) instead"
+            "manager.process_group does not support send and recv, since all groups must take part "
+            "in each operation of a step: let every group call "
+            "dist.broadcast(tensor, src, group=...) instead"
         )
 
     recv = recv_anysource = send  # type: ignore[assignment]
@@ -238,16 +239,18 @@ class MembersGroup(torch.distributed.ProcessGroup):
 def _split_evenly(tensor: Tensor, size: int) -> list[Tensor]:
     """Split a tensor along its first dimension into one part for each member."""
     if len(tensor) % size:
-        raise ConfigError(f"a tensor with {len(tensor)} rows has no equal parts for {size} members")
+        raise ConfigError(
+            f"a tensor with {len(tensor)} rows cannot be split evenly among {size} members"
+        )
     return list(tensor.tensor_split(size))
 
 
 def _check_count(count: int, members: Sequence[str]) -> None:
     if count != len(members):
         raise ConfigError(
-            f"{count} tensors for {len(members)} members: ask process_group.size() in each step. "
-            "Torch's DDP needs init_sync=False and find_unused_parameters=True with it "
-            "(`everstep help sharded`)"
+            f"got {count} tensors for {len(members)} members: call process_group.size() in each "
+            "step, since it can change. With this process group, torch's DDP needs init_sync=False "
+            "and find_unused_parameters=True (`everstep help sharded`)"
         )
 
 

@@ -69,8 +69,8 @@ class OpenShard:
             self._seek_without_state(start_batch)
         elif not self._seek_by_state(state):
             log.warning(
-                "a loader did not go on where its state was taken, and is read again from its "
-                "beginning"
+                "a loader did not continue at the saved position after load_state_dict(), so it is "
+                "read again from its beginning"
             )
             self._loader = open_loader()
             self._seek_without_state(start_batch)

@@ -71,7 +71,9 @@ class Optimizer(torch.optim.Optimizer):
         engine = engine_of(manager, "Optimizer")
         check_flag("skip_nonfinite", skip_nonfinite)
         if not (before_step is None or callable(before_step)):
-            raise ConfigError(f"before_step={before_step!r} is no function: pass it uncalled")
+            raise ConfigError(
+                f"before_step={before_step!r} is not callable: pass the function, not its result"
+            )
         schedulers = list(schedulers)
         check_optimizer(optimizer)
         check_schedulers(schedulers)
@@ -142,8 +144,8 @@ class Optimizer(torch.optim.Optimizer):
         if self._mismatched_job_kind:
             self._engine.script_differs(
                 f"{self._name!r} is {self._kind} in this group, and {self._mismatched_job_kind} in "
-                "the others: make optimizers and schedulers alike in every group, those of a later "
-                "phase when manager.current_step() says so"
+                "the others: make optimizers and schedulers alike in every group. Make those of a "
+                "later phase when manager.current_step() has reached that phase"
             )
 
     def _check_averaged(self) -> None:
@@ -189,8 +191,8 @@ class Optimizer(torch.optim.Optimizer):
             self._double_steps_in_a_row = 0
         if self._double_steps_in_a_row == DOUBLE_STEPS_MAX:
             raise ConfigError(
-                "es.Optimizer(…, schedulers=…) steps them after each step, and so does the "
-                "script: leave one out"
+                "es.Optimizer(…, schedulers=…) steps the schedulers after each step, and so does "
+                "the script: remove either the argument or the script's scheduler.step()"
             )
 
     def _scheduler_counts(self) -> list[int]:

@@ -69,7 +69,7 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> Non
 
 
 def _restored(loaded: Any, saved: Any, parameter: torch.Tensor) -> Any:
-    """Return the value as it was saved. Dicts are mended in place."""
+    """Return the value as it was saved. Dicts are updated in place."""
     if isinstance(loaded, torch.Tensor) and isinstance(saved, torch.Tensor):
         # Any other dtype is the choice of the optimizer's own `load_state_dict`.
         was_cast = loaded.dtype == parameter.dtype != saved.dtype

@@ -50,8 +50,9 @@ _MORE_STEPS_WARNING = (
     "(`everstep help data`)"
 )
 _OTHER_LENGTH_WARNING = (
-    "the dataset has %d samples here, and had %d in the state that this group goes on from. By "
-    "the samples trained so far the job is in epoch %d of the new one, which has another order"
+    "the dataset has %d samples here, and had %d in the state that this group has loaded. Counting "
+    "the samples trained on so far, the job is in epoch %d of the new dataset, whose samples come "
+    "in a different order"
 )
 
 
@@ -362,7 +363,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         state = formats.SAMPLER.read(state)
         if state["seed"] != self._seed:
             raise ConfigError(
-                f"this sampler has seed={self._seed}, the state was made with seed={state['seed']}"
+                f"this sampler has seed={self._seed}, but the state was made with "
+                f"seed={state['seed']}: use the same seed"
             )
         self._stream.cursor = state["cursor"]
         self._stream.holes = list(state["holes"])
@@ -379,7 +381,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if epoch > self._epoch:
             # This group has rejoined within its loop over `epochs`, and the job is further on.
             log.warning(
-                "epoch %d ends here as epoch %d, in which the other groups are", self._epoch, epoch
+                "this group's loop is in epoch %d, but the other groups are in epoch %d: its "
+                "current iteration continues to the end of their epoch",
+                self._epoch,
+                epoch,
             )
             self._epoch = epoch
 
@@ -688,7 +693,7 @@ def add_source(manager: Manager, source: Any, name: str | None, kind: str) -> st
     """
     given: object = name
     if not isinstance(given, str | None):
-        raise ConfigError(f"name={name!r} must be a text, such as 'unlabelled'")
+        raise ConfigError(f"name={name!r} must be a string, such as 'unlabelled'")
     engine = engine_of(manager)
     name = name or engine.samples.name_for(kind)
     engine.register(name, source.state_dict, source.load_state_dict)

@@ -46,8 +46,8 @@ class ScriptSchedulers:
             # The state of a SequentialLR, say, contains that of the schedulers within it.
             inner = [
                 scheduler
-                for outer in schedulers
-                for scheduler in vars(outer).get("_schedulers", ())
+                for container in schedulers
+                for scheduler in vars(container).get("_schedulers", ())
             ]
             outer = [scheduler for scheduler in schedulers if scheduler not in inner]
             # Sort them, since the order of `gc.get_referrers` changes with each garbage collection.

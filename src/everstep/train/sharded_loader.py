@@ -101,7 +101,8 @@ class ShardedLoader(Generic[Shard]):
         self._drawn = [1, 0]
         self._reduced = [0, 0]
         self._unreduced_batches = 0
-        # This holds the last batch, which is given again when no other is left.
+        # The last batch, which is given again when no other is left. The list is empty before the
+        # first draw, and has one item afterwards.
         self._latest_batch: list[Any] = []
         # The table in which `before_vote` gathers the loaders' states, with a row for each slot.
         self._state_table: torch.Tensor | None = None
@@ -125,7 +126,8 @@ class ShardedLoader(Generic[Shard]):
         """
         if self._batches_per_step is not None and self._batches_per_step % self._reading_ranks():
             raise ConfigError(
-                f"batches_per_step={self._batches_per_step} must be a multiple of a group's ranks"
+                f"batches_per_step={self._batches_per_step} must be a multiple of the number of "
+                "ranks in a group"
             )
         return in_steps(
             self._engine,

@@ -122,7 +122,7 @@ class BackgroundSave:
     def _on_late(self) -> None:
         self.warn_late(
             f"it has waited {self._progress.stalled_s:.0f} s for {self._progress.waiting_for}, and "
-            f"is given up at {self._timeout_s:.0f} s"
+            f"will be given up after {self._timeout_s:.0f} s"
         )
 
     def _on_timeout(self) -> None:

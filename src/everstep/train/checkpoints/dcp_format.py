@@ -153,7 +153,7 @@ class PartWriter:
             # Not every file object returns the number of bytes written.
             written = self._file.write(block) or len(block)
             if written < len(block):
-                raise OSError(f"only {written} of {len(block)} bytes were taken")
+                raise OSError(f"only {written} of {len(block)} bytes were written")
             self._on_progress(len(block))
 
 

@@ -9,7 +9,7 @@
         damaged.txt                 left by a job that found this checkpoint damaged
 
 WRITER is an id of the replica group that writes. It changes when the group restarts, and when the
-job begins anew at step 0 or from a checkpoint. No writer overwrites another's data: if the folder
+job begins again at step 0 or from a checkpoint. No writer overwrites another's data: if the folder
 already has data, the new writer's files are called `__0_0.WRITER.distcp`.
 """
 
@@ -119,7 +119,7 @@ def decode(data: bytes, kind: type[_File], url: str) -> _File:
     try:
         version = msgspec.json.decode(data, type=_Versioned).version
         if version > VERSION:
-            raise newer_version(url, f"its format is {version}, and this one reads {VERSION}")
+            raise newer_version(url, f"its format is {version}, but this release reads {VERSION}")
         return msgspec.json.decode(data, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Damaged(f"{url.rpartition('/')[2]} cannot be decoded: {error}") from None

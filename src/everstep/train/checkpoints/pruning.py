@@ -74,7 +74,7 @@ class Pruner:
                 continue
             log.warning(
                 "another job saves to the same folder: there is %s, and this job is at step %d. "
-                "Give each a folder of its own; either may go on from the other's checkpoint",
+                "Give each a folder of its own, or one may resume from the other's checkpoint",
                 checkpoint.url,
                 newest,
             )

@@ -235,8 +235,8 @@ class Checkpoint:
             detail = f"{type(error).__name__}: {str(error)[:300]}"
             if is_verified:
                 raise ConfigError(
-                    f"{self.url} is whole, but this process cannot read its {what} ({detail}). Was "
-                    "it saved with a newer version of torch?"
+                    f"{self.url} is intact, but this process cannot read its {what} ({detail}). "
+                    "Was it saved with a newer version of torch?"
                 ) from error
             raise Damaged(f"{what} cannot be decoded ({detail})") from error
 

@@ -55,9 +55,9 @@ def resume(
             break
         step = int(leader_proposal)
         checkpoint = Checkpoint.at(storage, "", step)
-        state, damage = _load(checkpoint, rank, script_state)
+        state, own_damage = _load(checkpoint, rank, script_state)
         # All ranks adopt the first error that any rank reports, so they all decide alike.
-        damage = next(filter(None, all_gather(f"damage {len(damaged)}", damage)), b"")
+        damage = next(filter(None, all_gather(f"damage {len(damaged)}", own_damage)), b"")
         if not damage:
             if rank == 0:
                 # An earlier job may have marked the checkpoint as damaged, before it was repaired.
@@ -86,7 +86,7 @@ def _candidates(storage: Storage, expected_step: int | None) -> Iterator[int]:
     if expected_step is not None and (newest is None or newest < expected_step):
         raise RecoveryFailed(
             f"the job was to begin at step {expected_step}, but {storage.url} has no checkpoint of "
-            "that step. All replica groups must see the same folder. Start this one again"
+            "that step. All replica groups must see the same folder. Restart this group"
         )
     if newest is not None:
         yield newest
@@ -112,8 +112,8 @@ def warn_of_later_checkpoints(storage: Storage, step: int) -> None:
         newest = newest_step(storage, subfolder)
         if newest is not None and newest > step:
             log.warning(
-                "%s has a checkpoint of step %d, of a job that this folder was taken from. To go "
-                "on with that job, give the Checkpointer that subfolder",
+                "%s has a checkpoint of step %d, from a job that used this folder until another "
+                "took it over. To go on with that job, give the Checkpointer that subfolder",
                 storage.url_of(subfolder),
                 newest,
             )

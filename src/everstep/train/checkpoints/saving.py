@@ -152,7 +152,7 @@ class Saving:
         parts = {
             receipt.file: tuple(entry.part for entry in receipt.entries) for receipt in receipts
         }
-        # A data file must end where its last part ends.
+        # A data file must end where its last part ends. It has at least one part: its rank's tree.
         for file, (*_, last) in parts.items():
             if sizes.get(file) != last.offset + last.length:
                 raise NotWritten(f"{self.url}/{file} does not have the size that was written")

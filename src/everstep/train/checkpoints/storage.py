@@ -169,7 +169,7 @@ class Storage:
         fill: Callable[[BinaryIO], _Result],
         make_room: Callable[[], bool] = _free_nothing,
     ) -> _Result:
-        """Write a file by calling `fill(file)`, anew for each try, and return `fill`'s result.
+        """Write a file by calling `fill(file)`, once for each try, and return `fill`'s result.
 
         `make_room` is called when the disk is full, and returns whether it has deleted anything.
         """

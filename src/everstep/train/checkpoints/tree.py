@@ -167,7 +167,9 @@ def decode(data: bytes, url: str) -> Manifest:
     fields = msgspec.msgpack.decode(data)
     version = fields["version"]
     if version > VERSION:
-        raise newer_version(url, f"its tree has version {version}, and this one reads {VERSION}")
+        raise newer_version(
+            url, f"its tree has version {version}, but this release reads {VERSION}"
+        )
     if version < VERSION:
         raise ConfigError(
             f"{url} has a tree of version {version}, which no release of Everstep has written. Go "
