@@ -133,7 +133,7 @@ def _check_replay_file(plan: Plan) -> None:
         if error := pool.submit(_recipe_of(plan).try_out).exception():
             raise ConfigError(
                 f"--replay {plan.replay} needs a class Plain, as `everstep help campaign` shows. "
-                f"A first step and validation with it raised {error!r}"
+                f"A trial step and validation with this file raised {error!r}"
             )
 
 

@@ -118,17 +118,18 @@ class Job:
     # ---- waiting
 
     def until(self, is_reached: Callable[[], bool], what: str) -> None:
+        """Wait until `is_reached()`, or raise Stalled. `what` completes "waiting for ..."."""
         deadline = time.monotonic() + self.plan.patience_s
         while not is_reached():
             if time.monotonic() > deadline:
-                raise Stalled(f"waited {self.plan.patience_s:g} s in vain until {what}")
+                raise Stalled(f"timed out after {self.plan.patience_s:g} s waiting for {what}")
             time.sleep(POLL_S)
             self._read_steps()
             self._restart_ended()
 
     def pause(self, seconds: float) -> None:
         end = time.monotonic() + seconds
-        self.until(lambda: time.monotonic() > end - POLL_S, "a pause was over")
+        self.until(lambda: time.monotonic() > end - POLL_S, "a pause to end")
         time.sleep(max(0.0, end - time.monotonic()))
 
     def until_steps(self, count: int) -> None:
@@ -139,7 +140,7 @@ class Job:
 
     def _until_next_step(self) -> None:
         seen = self.steps_seen
-        self.until(lambda: self.steps_seen > seen, "the job made a step")
+        self.until(lambda: self.steps_seen > seen, "the job's next step")
 
     def until_all_train(self) -> None:
         """Wait until each worker has contributed to a step."""
@@ -149,7 +150,7 @@ class Job:
         def has_trained(worker: tuple[str, int]) -> bool:
             return worker in self._last_step_of and self._last_step_of[worker].at > since
 
-        self.until(lambda: all(map(has_trained, workers)), "all workers trained")
+        self.until(lambda: all(map(has_trained, workers)), "all workers to train")
 
     def _read_steps(self) -> None:
         steps = []
@@ -187,5 +188,6 @@ class Job:
             if code == 0:
                 raise Finished
             if not self.contender.restarts_all:
-                self.record(Trouble(time.monotonic(), f"the launcher of {node} ended with {code}"))
+                what = f"the launcher of {node} ended with code {code}"
+                self.record(Trouble(time.monotonic(), what))
             self.start(node)

@@ -8,7 +8,7 @@ from pathlib import Path
 from everstep.campaign import schedule
 from everstep.errors import ConfigError
 
-# Each node has a subnet of its own, and so has each one that replaces another.
+# Every machine, including each replacement, has a subnet 10.77.N.0 of its own, and N is one byte.
 MACHINES_MAX = 250
 PORT = 29400
 NODES_MIN = 3
@@ -58,24 +58,29 @@ class Plan:
                 raise ConfigError(f"there is no file {file}")
         if self.nodes < NODES_MIN or self.nproc_per_node < 1 or self.save_every < 1:
             raise ConfigError(
-                "a campaign needs --nodes of 3 or more, so that any may fail, and "
+                "a campaign needs --nodes of 3 or more, so that any one node may fail, and "
                 "--nproc-per-node and --save-every of 1 or more"
             )
         for kind in self.kinds:
             if kind not in schedule.KINDS:
                 raise ConfigError(f"--kinds has no {kind!r}; it has {', '.join(schedule.KINDS)}")
             if kind in schedule.CHECKPOINT_KINDS and self.checkpoints is None:
-                raise ConfigError(f"{kind!r} needs --checkpoints, the script's folder for them")
+                raise ConfigError(
+                    f"the failure kind {kind!r} needs --checkpoints, "
+                    "the folder in which the script saves its checkpoints"
+                )
         if len(self.machines) > MACHINES_MAX:
             raise ConfigError(f"this needs over {MACHINES_MAX} machines: ask for fewer --failures")
         if self.results.exists() and (self.results.is_file() or any(self.results.iterdir())):
-            raise ConfigError(f"{self.results} is not empty: remove it, or give other --results")
+            raise ConfigError(
+                f"{self.results} is not empty: remove it, or choose another folder with --results"
+            )
         if self.checkpoints is not None:
             for needed in (Path.cwd(), Path(self.script[0]), self.results):
                 if needed.resolve().is_relative_to(self.checkpoints.resolve()):
                     raise ConfigError(
-                        f"an empty disk covers --checkpoints, and would hide {needed}: give the "
-                        "checkpoints a folder of their own"
+                        "the campaign mounts an empty disk over the --checkpoints folder, which "
+                        f"would hide {needed}: give the checkpoints a folder of their own"
                     )
 
     @property

@@ -38,8 +38,8 @@ def why_not(environ: Mapping[str, str]) -> str:
     )
     if trial.returncode != 0:
         return (
-            f"a campaign needs namespaces, and gets none here ({trial.stderr.strip()}): run it as "
-            "root, and in a container with --privileged"
+            f"a campaign needs namespaces, but cannot create them here ({trial.stderr.strip()}): "
+            "run it as root, and if it is in a container, start that with --privileged"
         )
     return ""
 

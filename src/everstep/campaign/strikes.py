@@ -132,7 +132,7 @@ class Strikes:
     def _until_obeyed(self, pid: int, text: str) -> None:
         # The worker deletes the order's file when it obeys, which it does in `backward()`.
         order = self._job.send_order(pid, text)
-        self._job.until(lambda: not order.exists(), "the worker called backward()")
+        self._job.until(lambda: not order.exists(), "the worker to call backward()")
 
     def _slow_down(self, planned: Planned, node: str) -> None:
         job = self._job
@@ -173,11 +173,11 @@ class Strikes:
         storage = self._storage
         break_disk = storage.refuse_writes if planned.disk_is_read_only else storage.fill
         # `break_disk` returns False if a write gets in its way, and `until` then calls it again.
-        job.until(break_disk, "no checkpoint was being written")
+        job.until(break_disk, "a moment when no checkpoint is being written")
         job.until_steps(job.plan.save_every + QUIET_STEPS)
         # A save may be tried again for some seconds.
         job.pause(planned.outage_s)
-        job.until(storage.repair, "the disk was repaired")
+        job.until(storage.repair, "the disk to be repaired")
         self._suspect_until = storage.last_written()
 
     def _damage_checkpoint(self, _planned: Planned, _node: str) -> None:

@@ -383,7 +383,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self.condemn()
         if self._linger_timer is None:
             self.cut(is_idle=not self._pending)
-        # Wait for the operations. `self.drain` would stop waiting GIVE_UP_AFTER_S after the cut.
+        # Wait for the operations with the base class's `drain`, because `self.drain` would stop
+        # waiting GIVE_UP_AFTER_S after the cut.
         super().drain(time.monotonic() + TAKE_DOWN_TIMEOUT_S)
         with self._cut_lock:
             linger = self._linger_timer
@@ -446,7 +447,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
             )
         except RuntimeError as error:
             raise ConfigError(
-                f"cannot listen on {host}; pass as bind_host an address of this machine: {error}"
+                f"cannot listen on {host}; set bind_host to an address of this machine: {error}"
             ) from None
         ends = ends_of(self._listen_socket)
         assert ends is not None

@@ -183,7 +183,7 @@ def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
             "install a CUDA build of torch, or use gloo"
         )
     if device.type != "cuda" or not torch.cuda.is_available():
-        what = "no GPU can be used here" if device.type == "cuda" else f"{device} is no GPU"
+        what = "no GPU can be used here" if device.type == "cuda" else f"{device} is not a GPU"
         raise ConfigError(
             f"nccl was asked for, but {what}: "
             "check nvidia-smi and CUDA_VISIBLE_DEVICES, or use gloo"
@@ -215,7 +215,7 @@ def check_environment(environ: Mapping[str, str]) -> None:
     for name, values in _REFUSED_VALUES.items():
         if environ.get(name, "").lower() in values:
             raise ConfigError(
-                f"{name}={environ[name]} makes torch end this process, or wait for ever, "
+                f"{name}={environ[name]} makes torch end this process or hang "
                 "when a peer dies: unset it"
             )
 
@@ -237,7 +237,10 @@ def _check_tensor(tensor: Tensor, device: torch.device) -> None:
             "convert the tensor, to int32 or float32 for example"
         )
     if tensor.layout is not torch.strided or not tensor.is_contiguous():
-        raise ConfigError("NCCL reduces dense, contiguous tensors only: make this one so")
+        raise ConfigError(
+            "NCCL reduces only dense, contiguous tensors: "
+            "convert this one with .to_dense() or .contiguous()"
+        )
 
 
 def new_stream(device: torch.device) -> torch.cuda.Stream:
@@ -453,8 +456,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if self._nccl is not None:
             self.abort_done.wait(ABORT_TIMEOUT_S)
             super().drain(time.monotonic() + ABORT_TIMEOUT_S)
-            # Another thread drops the last reference. Freeing the group joins torch's watchdog,
-            # which sleeps for a minute after an error.
+            # Another thread drops the last reference, because freeing the group joins torch's
+            # watchdog, which sleeps for a minute after an error.
             last_reference = [self._nccl]
             self._nccl = None
             threading.Thread(target=last_reference.clear, name=HELPER_NAME, daemon=True).start()

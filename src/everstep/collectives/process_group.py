@@ -153,7 +153,7 @@ class ReconfigurableProcessGroup(ABC):
 
         Raises StepInterrupted if they have been shut down.
         """
-        raise LocalProtocolError("this group has none")
+        raise LocalProtocolError("this process group cannot carry votes")
 
     @property
     @abstractmethod

@@ -231,7 +231,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         if membership.size > MEMBERS_MAX:
             raise ConfigError(
                 f"{membership.size} replica groups are more than the {MEMBERS_MAX} that can train "
-                "together: let each have more GPUs"
+                "together: use fewer groups, with more GPUs in each"
             )
         started_at = time.monotonic()
         group = self._new_group(membership)

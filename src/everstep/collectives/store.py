@@ -146,7 +146,7 @@ class _Gatherings:
         # The member has named this in its handshake.
         key_prefix = connection.about.decode(errors="replace")
         if not message.key.startswith(key_prefix):
-            raise IllegalFrame("the key is not one of this member's")
+            raise IllegalFrame("the key does not begin with this member's prefix")
         if isinstance(message, Bring):
             self._add_value(connection, message)
         else:
@@ -222,7 +222,8 @@ class StoreClient:
     def gather(self, key: str, rank: int, size: int, value: bytes, timeout_s: float) -> list[bytes]:
         """Send `value`, wait for the other members, and return all values by rank.
 
-        Raise PeerLost, which names the rank, if a member disconnects or sends nothing in time.
+        Raise PeerLost if a member disconnects or sends nothing in time. The error names the rank,
+        if the store has reported it.
         """
         deadline = time.monotonic() + timeout_s
         try:
@@ -230,8 +231,14 @@ class StoreClient:
             return self.take(key, size, deadline - time.monotonic())
         except TimeoutError:
             missing = self._ask_missing(key)
-            peer = missing[0] if missing else None
-            raise PeerLost(f"ranks {missing} did not come within {timeout_s:g} s", peer) from None
+            if not missing:
+                raise PeerLost(
+                    f"the members did not meet within {timeout_s:g} s, "
+                    "and the store did not say which ranks are missing"
+                ) from None
+            raise PeerLost(
+                f"ranks {missing} did not come within {timeout_s:g} s", missing[0]
+            ) from None
 
     def bring(self, key: str, rank: int, size: int, value: bytes, timeout_s: float) -> None:
         """Do the first half of `gather`: send the value, without waiting for the others.
@@ -252,14 +259,14 @@ class StoreClient:
         if isinstance(reply, Left):
             raise PeerLost(f"rank {reply.rank} left while the group was being built", reply.rank)
         if not isinstance(reply, Gathered) or len(reply.values) != size:
-            raise PeerLost("the store sent something else than it was asked for")
+            raise PeerLost("the store's reply does not match the request")
         try:
             return [
                 unseal(self._token, f"{key} {rank}/{size}", sealed)
                 for rank, sealed in enumerate(reply.values)
             ]
         except NotProven as error:
-            raise PeerLost(f"the store sent what no member said: {error}") from None
+            raise PeerLost(f"the store sent a value with a wrong signature: {error}") from None
 
     def sever(self) -> None:
         """End the connection: whoever waits for an answer gets PeerLost at once."""
@@ -303,9 +310,9 @@ class StoreClient:
                 lambda count: self._read(count, deadline), _reply_decoder, REPLY_BYTES_MAX
             )
         except FrameTooLong:
-            raise PeerLost("the store sent something that is too long") from None
+            raise PeerLost(f"the store's reply is longer than {REPLY_BYTES_MAX} bytes") from None
         except IllegalFrame as error:
-            raise PeerLost(f"the store sent something illegible: {error}") from None
+            raise PeerLost(f"the store's reply cannot be decoded: {error}") from None
 
     def _read(self, count: int, deadline: float) -> bytes:
         data = bytearray()
@@ -350,7 +357,9 @@ def connect_store(
             f"the store at {joined(address)} did not answer within {CONNECT_TIMEOUT_S:g} s"
         ) from None
     except NotProven as error:
-        raise PeerLost(f"the store at {joined(address)} is none of this job: {error}") from None
+        raise PeerLost(
+            f"the store at {joined(address)} does not belong to this job: {error}"
+        ) from None
     except OSError as error:
         raise PeerLost(
             f"nothing listens at the store's address {joined(address)}: {error.strerror or error}"

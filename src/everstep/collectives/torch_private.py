@@ -482,6 +482,7 @@ def override_env_rendezvous(get_store: Callable[[], tuple[Store, int, int]]) -> 
         arguments = (host_name, port, world_size, is_master, timeout, *rest)
         original_init(store, *arguments, **options)  # type: ignore[arg-type]
 
+    # torch expects an iterator from a handler, and takes its first item.
     _rendezvous_handlers[name] = lambda *_, **__: iter([get_store()])
     _c10d.TCPStore.__init__ = init  # type: ignore[method-assign, assignment]
     try:
@@ -503,7 +504,7 @@ def _await_server(host: str, port: int, timeout_s: float) -> None:
         except OSError as error:
             if time.monotonic() >= deadline:
                 raise torch.distributed.DistNetworkError(
-                    f"no store answers at {host}:{port} within {timeout_s:g} s: {error}"
+                    f"no store answered at {host}:{port} within {timeout_s:g} s: {error}"
                 ) from None
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, _POLL_INTERVAL_MAX_S)

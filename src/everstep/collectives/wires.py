@@ -272,7 +272,8 @@ class Wires:
         *numbers, length = _FRAME.unpack(self._read(round_, _FRAME.size, is_patient))
         if not 0 <= length <= CONTENT_MAX:
             raise LocalProtocolError(
-                f"rank {self.rank_behind(round_)} sends {length} bytes with a vote"
+                f"rank {self.rank_behind(round_)} announced {length} bytes of content with a vote, "
+                f"but only 0 to {CONTENT_MAX} are allowed"
             )
         return numbers, self._read(round_, length, is_patient)
 

@@ -125,12 +125,12 @@ class Interrupter:
     def __enter__(self) -> "Interrupter":
         if threading.current_thread() is not threading.main_thread():
             raise ConfigError(
-                "call a restartable function on the main thread: only there a signal can end it"
+                "call a restartable function on the main thread: a signal can end it only there"
             )
         if _active:
             raise ConfigError(
                 "a restartable function was called within another one: "
-                "make only the outer restartable"
+                "make only the outer one restartable"
             )
         _active.append(self)
         signal.signal(SIGNAL, self._on_signal)
@@ -378,7 +378,7 @@ class Interrupter:
             if not self._must_end():
                 return
             self._handled_before_end = handled_error()
-        _log.info("ended%s: %s", self._position().at_line, self._end_reason)
+        _log.info("ending the function%s: %s", self._position().at_line, self._end_reason)
         while True:
             with self._atomic_lock:
                 if not self._must_end():

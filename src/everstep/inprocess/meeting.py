@@ -107,7 +107,8 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     """
     if group.size == 1:
         return OneRank(on_message), None
-    # The server's process must not import torch. torch's stubs do not export this name.
+    # The import is here because the server's process runs this file, and must not import torch.
+    # torch's stubs do not export this name.
     from torch.distributed import rendezvous  # type: ignore[attr-defined]
 
     store, _, _ = next(rendezvous("env://", timeout=timedelta(seconds=terms.join_timeout_s)))

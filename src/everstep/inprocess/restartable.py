@@ -196,7 +196,8 @@ class _Run:
         self._store: object = None
         self._store_address: Address = ("", 0)
         self._hosts_store = False
-        # Only this attempt's calls count, if they used the store. It is the same on all ranks.
+        # How often `init_process_group` has used that store in this attempt. The count is the same
+        # on all ranks.
         self._init_process_group_calls = 0
 
         # What this rank's function raised in the last attempt, and when that attempt ended.
@@ -317,8 +318,8 @@ class _Run:
         has_repeats = len(set(order)) < len(order)
         if not order or has_repeats or not set(order) <= set(begin.ranks):
             raise ConfigError(
-                f"rank_assignment must return some of the ranks {begin.ranks}, each once; "
-                f"not {order}"
+                f"rank_assignment must return one or more of the ranks {begin.ranks}, "
+                f"without repeats, but it returned {order}"
             )
         rank = order.index(first_rank) if first_rank in order else SPARE
         self._find_store(rank, len(order))
@@ -414,6 +415,7 @@ class _Run:
 
     def _free_groups(self, groups: list[object]) -> None:
         """Free the process groups on another thread, because that takes Gloo a while."""
+        # If there are groups and none of them used our store, the script has made its own.
         used_scripts_store = bool(groups) and not self._init_process_group_calls
         # The thread is not a daemon, because it must finish before the interpreter shuts down.
         freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")

@@ -280,8 +280,9 @@ class Beats:
         if not self._has_warned_of_names:
             self._has_warned_of_names = True
             warn_once(
-                f"section {name!r} and new ones after it are not watched: a process has at most "
-                f"{NAMES_MAX} names. Give what repeats one name, without the number of the step"
+                f"section {name!r} and all further new sections are not watched: a process can "
+                f"have at most {NAMES_MAX} section names. If a section repeats, use one fixed "
+                "name for it, without the step number"
             )
         if thread.unwatched_row_start is None:
             # If no row is free, the thread uses the very last one, a dummy that the agent ignores.
@@ -336,8 +337,8 @@ def _check_name(name: object) -> None:
     if isinstance(name, str) and is_section(name) and 0 < len(name.encode()) <= NAME_BYTES_MAX:
         return
     raise ConfigError(
-        f"a section's name is a text of 1 to {NAME_BYTES_MAX} bytes, with no < first; "
-        f"not {name!r:.100}"
+        f"a section's name must be a string of 1 to {NAME_BYTES_MAX} bytes that does not begin "
+        f"with '<'; got {name!r:.100}"
     )
 
 

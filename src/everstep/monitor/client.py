@@ -101,8 +101,8 @@ class RankMonitorClient:
         self.is_initialized = True
         if not attach():
             warn_once(
-                "this process has no rank monitor: heartbeats and sections are noted, and nobody "
-                "looks at them"
+                "this process has no rank monitor: heartbeats and sections are recorded, but not "
+                "checked for hangs"
             )
         # This undoes an earlier `shutdown_workload_monitoring`.
         self._beats.turn_monitoring_on()
@@ -214,7 +214,7 @@ class RankMonitorClient:
             )
         if version != STATE_VERSION:
             # Another implementation, such as NVIDIA's client, has saved this state.
-            warn_once("these timeouts are of another client, and are calculated anew")
+            warn_once("the saved timeouts come from another client, so they are calculated anew")
             return
         self._timeouts = dict(state.get("timeouts", {}))
         observed = state.get("observed", {})
@@ -229,7 +229,7 @@ class RankMonitorClient:
         is_sent = send_request(req)
         if not is_sent:
             warn_once(
-                f"nobody hears the request {req.action.name}: this process was not started by "
-                "`everstep run`"
+                f"the request {req.action.name} was not delivered: this process was not started by "
+                "`everstep run`, or cannot reach its agent"
             )
         return is_sent

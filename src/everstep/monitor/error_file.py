@@ -32,19 +32,20 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
     # The time is stored on the exception, so that a later call for it finds the same time.
     raised_at_ns = vars(error).setdefault("_everstep_raised_at", time.time_ns())
     stack = "".join(traceback.format_exception(type(error), error, trace))
+    reported = error
     # An exit code says little, so look for the reason for which the script exits.
     if isinstance(error, SystemExit) and isinstance(error.code, int):
         stack_of_exit = "".join(traceback.format_exception(type(error), error, trace, chain=False))
         if message := _argparse_message(trace):
             stack = stack_of_exit.replace(f"SystemExit: {error.code}", message)
         elif error.__context__ is not None:
-            error = error.__context__
-            reason = "".join(traceback.format_exception(error))
+            reported = error.__context__
+            reason = "".join(traceback.format_exception(reported))
             stack = f"{stack_of_exit}\nIt exits because of this:\n{reason}"
         elif os.path.exists(path):
             # Keep the exception that was written before, which is more informative.
             return
-    _write_file(path, error, stack, raised_at_ns)
+    _write_file(path, reported, stack, raised_at_ns)
 
 
 def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) -> None:

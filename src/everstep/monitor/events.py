@@ -77,7 +77,8 @@ class RankHung(Finding, frozen=True):
             parts.append(f"{self.names[rank]} waits in {where}")
         if not self.stacks.get(self.rank):
             parts.append(
-                "no stacks: its process could not show them (it is not Python, or just begins)"
+                "no stacks: its process could not show them "
+                "(it is not Python, or has only just started)"
             )
         for rank, text in self.stacks.items():
             if text:

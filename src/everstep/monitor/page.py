@@ -143,7 +143,7 @@ def open_page(path: str) -> Words:
     with open(path, "r+b") as file:
         words = _map(file.fileno())
     if words[W_MAGIC] != MAGIC:
-        raise OSError(f"{path} is the page of another version's monitor")
+        raise OSError(f"{path} was made by the monitor of another version of Everstep")
     return words
 
 

@@ -189,7 +189,7 @@ class Monitor:
                     on_finding(finding)
                 self._terminator.write_reports()
         except Exception:  # thread boundary
-            log.critical("the rank monitor has failed, nothing is watched any more")
+            log.critical("the rank monitor has failed, and no longer watches any rank")
             raise
 
     def _timeout_ms(self) -> int | None:

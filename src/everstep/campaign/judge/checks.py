@@ -24,6 +24,7 @@ LOSS_MARGIN = 0.02
 GROWTH_MAX = 1.5
 DESCRIPTORS_SLACK = 16
 FAULTS_SHOWN = 3
+_NEEDS_REPLAY = "this check needs --replay and note_batch(), and runs at the end of the campaign"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,7 +42,7 @@ SAMPLES_ONCE = "Each sample counts once in an epoch"
 REPLAYS = "The weights are those of a plain replay"
 LEARNS = "The validation loss is that of undisturbed runs"
 NO_LEAK = "Memory and descriptors do not grow"
-# A run that breaks one of these has trained something else than it should have.
+# A run that breaks one of these has trained something other than it should have.
 RESULTS = (EQUAL_WEIGHTS, SAMPLES_ONCE, REPLAYS)
 
 
@@ -66,7 +67,8 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
     if faults:
         return Finding(KEEPS_STEPS, False, _summarize(faults))
     total_failures = sum(failure.is_total for failure in records.failures)
-    detail = f"in {len(records.failures) - total_failures} of {len(records.failures)} failures a node lived"
+    count = len(records.failures)
+    detail = f"a node survived in {count - total_failures} of {count} failures"
     if total_failures:
         detail += f"; when none did, the job went back by {lost} steps in all"
     return Finding(KEEPS_STEPS, True, detail)
@@ -121,7 +123,7 @@ def samples_once(batches: list[list[list[int]]], dataset_size: int) -> Finding:
 
 def replays(errors: dict[int, float]) -> Finding:
     if not errors:
-        return Finding(REPLAYS, None, "it needs --replay and note_batch(), and comes at the end")
+        return Finding(REPLAYS, None, _NEEDS_REPLAY)
     # An error that is NaN fails this test too.
     wrong = [number for number, error in errors.items() if not error <= REPLAY_ERROR_MAX]
     if wrong:
@@ -138,7 +140,7 @@ def learns(losses: list[float], undisturbed: list[list[float]]) -> Finding:
     range is widened on both sides by its own width.
     """
     if not losses or not undisturbed:
-        return Finding(LEARNS, None, "it needs --replay and note_batch(), and comes at the end")
+        return Finding(LEARNS, None, _NEEDS_REPLAY)
     final_loss = losses[-1]
     references = sorted(run[-1] for run in undisturbed)
     lowest = references[0]
@@ -171,7 +173,7 @@ def no_leak(usages: list[Usage]) -> Finding:
     if faults:
         return Finding(NO_LEAK, False, _summarize(faults))
     if not usages:
-        return Finding(NO_LEAK, None, "no process has been looked at yet")
+        return Finding(NO_LEAK, None, "no process has been measured yet")
     peaks = [
         f"a {role} {max(it.megabytes for it in usages if it.role == role):.0f} MB and "
         f"{max(it.descriptors for it in usages if it.role == role)} descriptors"
