@@ -74,7 +74,9 @@ def main() -> None:
             sys.exit(_explain(arguments[2:]))
         if arguments and arguments[0].endswith(".py"):
             suggestion = everstep_command("run", *arguments)
-            raise ConfigError(f"{arguments[0]} is no command: to run a script, say `{suggestion}`")
+            raise ConfigError(
+                f"{arguments[0]} is not a command: to run a script, use `{suggestion}`"
+            )
         args = _parser().parse_args(arguments or ["--help"])
         sys.exit(args.command(args))
     except KeyboardInterrupt:
@@ -424,7 +426,7 @@ def nodes(args: Namespace) -> None:
 
     if args.order:
         if not args.node:
-            raise ConfigError("which node? `everstep nodes` shows those that are left out")
+            raise ConfigError("which node? `everstep nodes` lists the excluded nodes")
         _send_request(args, "admit-node", node=args.node)
         return
     target = _target(args)
@@ -509,7 +511,7 @@ def jobs(args: Namespace) -> None:
 
     jobs_without_status: list[LocalLighthouse] = []
     if _is_lighthouse_given(args):
-        # `_target` reads `said.job`, but this command has no option `--job`.
+        # `_target` reads `args.job`, but this command has no option `--job`.
         args.job = None
         served_jobs = lighthouse_status(_target(args))["jobs"]
         summaries = [job["summary"] for job in served_jobs.values()]

@@ -37,7 +37,7 @@ def examine(target: LinkTarget | None) -> Iterator[Finding]:
     if target is None:
         yield Finding(
             "lighthouse",
-            "none is named; `everstep run` brings one of its own for jobs on one machine",
+            "none is configured; `everstep run` starts its own for jobs on one machine",
         )
         yield port()
     else:
@@ -87,7 +87,7 @@ def port(number: int = LIGHTHOUSE_PORT) -> Finding:
         try:
             probe.bind(("", number))
         except OSError as error:
-            remedy = "if that is no lighthouse of yours, start yours with --port"
+            remedy = "unless your own lighthouse already uses this port, start yours with --port"
             return Finding("port", f"{number}: {error.strerror}", remedy)
     return Finding("port", f"{number} is free for a lighthouse")
 
@@ -99,7 +99,7 @@ def _check_host_name(target: LinkTarget | None) -> Finding:
         *_, socket_address = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0]
         address = socket_address[0]
     except OSError as error:
-        remedy = f"add it to /etc/hosts: an address of this machine, then {name}"
+        remedy = f"add a line to /etc/hosts: an address of this machine, followed by {name}"
         return Finding("name", f"{name} has no address: {error.strerror}", remedy, is_fatal=True)
     is_lighthouse_remote = (
         target is not None and urlsplit(target.urls[0]).hostname not in LOOPBACK_HOSTS
@@ -108,8 +108,8 @@ def _check_host_name(target: LinkTarget | None) -> Finding:
     # A remote lighthouse implies peers on other machines, which cannot reach a loopback address.
     if is_lighthouse_remote and str(address).startswith("127."):
         remedy = (
-            "let /etc/hosts name the address that other machines reach, "
-            f"or set GLOO_SOCKET_IFNAME for {name}"
+            f"in /etc/hosts, map {name} to the address that other machines can reach, "
+            "or set GLOO_SOCKET_IFNAME"
         )
     return Finding("name", f"{name} is {address}", remedy)
 
@@ -118,7 +118,7 @@ def _check_open_files() -> Finding:
     # A negative value is RLIM_INFINITY, which means that there is no limit.
     limit, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = min(hard, FILES_RECOMMENDED) if hard > 0 else FILES_RECOMMENDED
-    remedy = f"`ulimit -n {wanted}` before the job: each peer and each data file takes one"
+    remedy = f"run `ulimit -n {wanted}` before the job: each peer and data file needs a descriptor"
     is_too_low = 0 < limit < FILES_MIN
     return Finding("open files", f"at most {limit}", remedy if is_too_low else "")
 
@@ -148,9 +148,9 @@ def _check_collective() -> Finding:
         has_passed = result.returncode == 0
         output = result.stdout if has_passed else result.stderr
         lines = output.strip().splitlines()
-        description = lines[-1] if lines else "it failed in silence"
+        description = lines[-1] if lines else "it failed without any output"
     remedy = (
-        "torch itself fails here: TORCH_DISTRIBUTED_DEBUG=DETAIL, "
-        "and NCCL_DEBUG=INFO with GPUs, say more"
+        "torch itself fails here: for details set TORCH_DISTRIBUTED_DEBUG=DETAIL, "
+        "and with GPUs also NCCL_DEBUG=INFO"
     )
     return Finding("collective", description, "" if has_passed else remedy, is_fatal=not has_passed)

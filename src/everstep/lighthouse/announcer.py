@@ -38,7 +38,7 @@ async def announce(settings: LighthouseSettings, jobs: Jobs, address: str) -> No
                     _announce_job(settings, jobs, job_id, url, sender)
                 except Exception:
                     # Uncaught, the error would silently end the notifications of all jobs.
-                    log.exception("--notify has met a bug in job %r", job_id)
+                    log.exception("--notify failed with an internal error for job %r", job_id)
                 took_s = loop.time() - began_at
                 await asyncio.sleep(min(ASK_S, took_s / CPU_SHARE_MAX))
     finally:

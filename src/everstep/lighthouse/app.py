@@ -348,7 +348,7 @@ class _HttpApi:
         try:
             ask = msgspec.json.decode(request.query.get("ask", ""), type=Ask)
         except msgspec.MsgspecError as error:
-            raise web.HTTPBadRequest(text=f"`ask` is no request for alarms: {error}\n") from error
+            raise web.HTTPBadRequest(text=f"the parameter `ask` is invalid: {error}\n") from error
         with _errors_as_responses():
             answer = self._jobs.alarms(_job_id(request), ask)
         return web.Response(body=msgspec.json.encode(answer), content_type="application/json")
@@ -419,7 +419,7 @@ async def _serve_whenever_leading(
         async with Lighthouse(settings) as lighthouse:
             on_ready(lighthouse)
             why = await lighthouse.deposed()
-        log.warning("this lighthouse leads no longer: %s; it stands by", why)
+        log.warning("this lighthouse is no longer the leader: %s; it stands by", why)
 
 
 def run_until_complete(main: Callable[[], Coroutine[None, None, None]]) -> None:

@@ -70,7 +70,7 @@ class CouncilJournal:
     """The job's journal, as the voters replicate it. It is used like a `journal.Journal`."""
 
     # The advice for the operator if a write fails.
-    remedy = "see to the other nodes"
+    remedy = "check the other nodes"
 
     def __init__(self, state: CouncilState, record: JournalRecord | None, why_lost: str) -> None:
         self._state = state
@@ -90,4 +90,4 @@ class CouncilJournal:
 
 
 def _deposed_error() -> OSError:
-    return OSError("this node leads no longer")
+    return OSError("this node is no longer the leader")

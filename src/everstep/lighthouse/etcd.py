@@ -147,14 +147,14 @@ class Etcd:
         try:
             answer: dict[str, Any] = json.loads(reply.text)
         except ValueError as error:
-            raise OSError(f"what answers at {where} is no etcd: {error!r}") from error
+            raise OSError(f"the server at {where} is not etcd: {error!r}") from error
         if reply.status == http.client.OK:
             return answer
         if self._gateway_is_locked_out(member, reply):
             raise WrongSetup(
-                f"etcd at {where} asks for client certificates, and its JSON gateway shows the "
-                "server's, which is not for clients: issue etcd's --cert-file with the extended "
-                "key usages serverAuth and clientAuth"
+                f"etcd at {where} asks for client certificates, and its JSON gateway presents "
+                "the server's certificate, which is not valid for clients: issue etcd's "
+                "--cert-file with the extended key usages serverAuth and clientAuth"
             )
         raise OSError(f"{where} says: {answer.get('message') or reply.status}")
 
@@ -191,7 +191,7 @@ class Etcd:
                 response = connection.getresponse()
                 text = response.read().decode(errors="replace")
         except http.client.HTTPException as error:
-            raise OSError(f"what answers at {host}:{port} is no etcd: {error!r}") from error
+            raise OSError(f"the server at {host}:{port} is not etcd: {error!r}") from error
         return _Reply(response.status, text, certificate)
 
 
@@ -287,7 +287,7 @@ class EtcdState:
             self._records[job_id] = _StoredRecord(
                 found.get("value", ""), found.get("mod_revision", "0")
             )
-        raise OSError(f"somebody else writes to {self._jobs_prefix}{job_id}")
+        raise OSError(f"another process is writing to {self._jobs_prefix}{job_id}")
 
     # ---- the lease, on a thread of its own
 
@@ -296,11 +296,9 @@ class EtcdState:
         last_logged = ""
         while not self._stopped.is_set():
             try:
-                leader = _single_key(self._etcd.call("kv/range", {"key": self._leader_key})).get(
-                    "value", ""
-                )
-                if leader:
-                    leader = base64.b64decode(leader).decode(errors="replace")
+                found = _single_key(self._etcd.call("kv/range", {"key": self._leader_key}))
+                if encoded_leader := found.get("value", ""):
+                    leader = base64.b64decode(encoded_leader).decode(errors="replace")
                     message = f"the lighthouse at {leader} leads; this one stands by"
                 elif self._try_to_lead(address):
                     self._read_all()
@@ -310,7 +308,7 @@ class EtcdState:
             except WrongSetup as error:
                 raise ConfigError(f"--state: {error}") from error
             except OSError as error:
-                message = f"no answer from etcd at {self._etcd.where}: {error}; it is tried on"
+                message = f"no answer from etcd at {self._etcd.where}: {error}; retrying"
             if message != last_logged:
                 log.warning("%s", message)
                 last_logged = message
@@ -370,12 +368,12 @@ class EtcdState:
             # The lead also ends if the lease was renewed but the answer came too late, since
             # messages may have been dropped while `leads` was False.
             self._stopped.set()
-            raise OSError("its lease was over")
+            raise OSError("its lease had expired")
         self._lease_deadline = requested_at + LEASE_S
 
     def _keep_lease(self) -> str:
         """Renew the lease until it is lost or given back, and return the reason."""
-        why = "its lease is over"
+        why = "its lease has expired"
         while self.leads and not self._stopped.wait(RENEW_INTERVAL_S):
             try:
                 self._renew()
@@ -392,7 +390,7 @@ class EtcdJournal:
     """One job's journal in etcd. It is used like a `journal.Journal`."""
 
     why_lost = ""
-    remedy = "see to etcd"
+    remedy = "check etcd"
 
     def __init__(self, state: EtcdState, job_id: str) -> None:
         self._state = state
@@ -417,7 +415,7 @@ def _packed(record: JournalRecord) -> str:
 
 def _unpacked(value: str, job_id: str) -> JournalRecord:
     record = f"the record of job {job_id!r} in etcd"
-    or_delete = "delete its key: the lighthouse then learns of the job from its members"
+    or_delete = "delete its key: the lighthouse then learns the job's state from its members"
     try:
         content = zlib.decompressobj().decompress(base64.b64decode(value), RECORD_BYTES_MAX)
         _, payload = split_version(content)
@@ -456,7 +454,7 @@ def _tls(options: dict[str, str]) -> ssl.SSLContext:
             pem_files.load_certificate(context, options["cert"], options.get("key"))
     except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
-            f"--state: {', '.join(options.values())} are no usable PEM files: {error}"
+            f"--state: cannot load the PEM files {', '.join(options.values())}: {error}"
         ) from error
     return context
 

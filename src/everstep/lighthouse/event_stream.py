@@ -35,7 +35,7 @@ Snapshot = Callable[[str], "dict[str, object] | None"]
 
 
 class Feed:
-    """One job's event log and its readers. When the job starts anew, only `log` is replaced."""
+    """One job's event log and its readers. When the job starts again, only `log` is replaced."""
 
     def __init__(self) -> None:
         self.log: EventLog | None = None
@@ -166,15 +166,20 @@ class EventStreams:
         """Write the events after `cursor`, or a `resync` if the log does not have that cursor."""
         # A line that begins with a colon is a comment, which the reader ignores.
         await write(response, b": everstep events\n\n")
-        resync_reason = "the log does not reach back so far" if cursor else "subscribed"
+        # A resync at the first read is due to the cursor that the reader came with. After that read
+        # the cursor is one of the log's own, so a later resync has another reason.
+        first_reason = "the log does not reach back so far" if cursor else "subscribed"
+        later_reason = "the lighthouse started this job again, or the reader fell behind"
+        is_first_read = True
         while not self._is_closed:
             log = feed.log
             if log is not None:
                 cursor = log.oldest_cursor if cursor == "oldest" else cursor
                 events = log.after(cursor, EVENTS_PER_WRITE_MAX)
                 if events is None:
-                    events = [log.resync(resync_reason, self._snapshot(job_id) or {}, time.time())]
-                resync_reason = "the lighthouse started this job anew, or the reader fell behind"
+                    reason = first_reason if is_first_read else later_reason
+                    events = [log.resync(reason, self._snapshot(job_id) or {}, time.time())]
+                is_first_read = False
                 if events:
                     cursor = events[-1].cursor
                     await write(response, b"".join(map(encode, events)))

@@ -181,7 +181,8 @@ class FailoverNode:
 
     def _begin_council(self, config: CouncilConfig) -> None:
         self._council = Council(config, time.monotonic())
-        # The driver is typed for the effects of members and lighthouses. It only passes them on.
+        # The driver is typed for the effects of members and lighthouses, not for the council's.
+        # `Any` is safe here, since the driver only passes effects on.
         machine: Any = self._council
         perform: Any = self._perform
         self._driver: Driver[Event] = Driver(machine, perform, on_crash=self._crashed)
@@ -218,7 +219,7 @@ class FailoverNode:
 
     def _crashed(self, error: Exception) -> None:
         """Start over after a bug, as a new agent that remembers only the voters' addresses."""
-        log.error("the failover has met a bug; this node joins it anew", exc_info=error)
+        log.error("internal error in the failover; this node rejoins it", exc_info=error)
         self._driver.close()
         if self._state is not None:
             self._state.close()
@@ -373,7 +374,7 @@ class FailoverNode:
 
 
 def _closing_response(status: int, text: str) -> web.Response:
-    """Return a response that ends its connection, so the door routes the next request anew."""
+    """Return a response that ends its connection, so the door also routes the next request."""
     response = web.Response(status=status, text=text + "\n")
     response.force_close()
     return response

@@ -148,8 +148,9 @@ class Job(Generic[MachineT]):
 
     def start(self) -> None:
         if self._journal is not None and self._journal.why_lost:
-            why = "the job goes on from what its members know"
-            log.warning("journal in doubt job=%s: %s; %s", self.job_id, self._journal.why_lost, why)
+            why = self._journal.why_lost
+            outcome = "the job goes on from what its members know"
+            log.warning("journal in doubt job=%s: %s; %s", self.job_id, why, outcome)
         self._driver.run(self.machine.start)
         self._driver.attach(asyncio.get_running_loop())
 

@@ -76,7 +76,7 @@ class Jobs:
         self._jobs: dict[str, LighthouseJob] = {}
         # The job of each open link, by the link's number.
         self._job_of: dict[int, LighthouseJob] = {}
-        # Without journals, a job that crashed starts anew from these.
+        # Without journals, a job that crashed starts again from these records.
         self._records_of_crashed: dict[str, JournalRecord] = {}
         # The jobs that were started from a record, and when. Their nodes may be about to come back.
         self.restored_at: dict[str, float] = {}
@@ -208,8 +208,9 @@ class Jobs:
                 job.receive(DrainGroup(name))
                 orders.end_if_drain_hangs(name, functools.partial(self._status_of, job_id), grace_s)
                 answer = (
-                    f"group {name} leaves at a step boundary; if it is the last one, it waits a "
-                    "minute by default for a group to take its state over, and else the job ends"
+                    f"group {name} leaves at a step boundary; if it is the last one, it waits "
+                    "(a minute by default) for another group to take over its state, and if none "
+                    "does, the job ends"
                 )
             case "stop":
                 orders.stop(members, status, grace_s)
@@ -222,9 +223,9 @@ class Jobs:
                 if not members and groups_with_agents:
                     answer = "the workers get SIGTERM, and the job ends"
                 elif not members and was_seating:
-                    answer = "no group runs, and the nodes that wait end"
+                    answer = "no group runs, and the waiting nodes exit"
                 if waits := job.machine.status(time.monotonic())["waits"]:
-                    answer += f"; but just now the job waits: {waits}"
+                    answer += f"; but at the moment the job waits: {waits}"
             case "admit-node":
                 self.rendezvous.admit_node(job_id, name)
                 return f"node {name} may join again"
@@ -232,12 +233,12 @@ class Jobs:
                 # The only request that is left is "new-history".
                 job.receive(StartNewHistory())
                 answer = (
-                    "the state is given up: groups that hold it end, those without it begin anew"
+                    "the state is given up: groups that hold it end, those without it start over"
                 )
         if not await job.wait_durable(DURABLE_TIMEOUT_S):
             raise NotDurable(
-                "asked, but the lighthouse cannot write its journal; its log says why. "
-                "Ask again then"
+                "the request was received, but the lighthouse cannot write its journal; its log "
+                "says why. Repeat the request once that is fixed"
             )
         return answer
 
@@ -252,7 +253,8 @@ class Jobs:
         if job_id in self._jobs:
             return None
         if job_id in self._closing:
-            return Refused(RefusalCode.BUSY, f"job {job_id!r} is just starting anew; try again")
+            detail = f"the lighthouse is about to load job {job_id!r} again; retry in a moment"
+            return Refused(RefusalCode.BUSY, detail)
         if len(self._jobs) >= self._settings.jobs_max and not self._drop_idle_job():
             detail = (
                 f"the lighthouse serves {len(self._jobs)} jobs, its limit; "
@@ -270,7 +272,7 @@ class Jobs:
         job = self._jobs.get(job_id)
         if job is None:
             assert self._server is not None
-            self._server.close_link(link, "the job starts anew")
+            self._server.close_link(link, "the lighthouse is about to load this job again")
             return
         self._job_of[link] = job
         # `open_links` is a dict that serves as an ordered set.
@@ -348,11 +350,11 @@ class Jobs:
     def _crashed(self, job: LighthouseJob, error: Exception) -> None:
         """Drop a job that has met a bug, and close its links.
 
-        When its members connect again, the job starts anew from its last record, as it does after
+        When its members connect again, the job starts again from its last record, as it does after
         a crash of the whole lighthouse.
         """
         log.error(
-            "job crashed job=%r; it starts anew from its last record", job.job_id, exc_info=error
+            "job crashed job=%r; it starts again from its last record", job.job_id, exc_info=error
         )
         assert self._server is not None
         if self._jobs.get(job.job_id) is job:
@@ -361,5 +363,7 @@ class Jobs:
             self._records_of_crashed[job.job_id] = job.record
         for link in list(job.open_links):
             self._job_of.pop(link, None)
-            self._server.close_link(link, "the lighthouse met a bug in this job; it starts anew")
+            self._server.close_link(
+                link, "internal error in the lighthouse; it loads this job again"
+            )
         self._begin_closing(job)

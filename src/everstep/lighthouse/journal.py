@@ -97,7 +97,7 @@ class StateDir:
             if not isinstance(error, BlockingIOError):
                 why = (
                     f"cannot be locked ({error.strerror}): "
-                    "give one on a file system that knows locks"
+                    "choose one on a file system that supports locks"
                 )
             raise ConfigError(f"state directory {self._path} {why}") from error
         self._lock_fd = fd
@@ -110,7 +110,7 @@ class StateDir:
         self.check()
 
     async def deposed(self) -> str:
-        """Wait for ever, since nobody can take the lock away."""
+        """Wait forever, since nobody can take the lock away."""
         never: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         return await never
 
@@ -169,7 +169,7 @@ class Journal:
         except TooNew as error:
             raise ConfigError(
                 f"journal {self.path} {error}: run the release that wrote it, or move the file "
-                "away: the lighthouse then learns of the job from its members"
+                "away: the lighthouse then learns the job's state from its members"
             ) from error
         except Unreadable as error:
             self._damaged_copy = self._unused_damaged_path()

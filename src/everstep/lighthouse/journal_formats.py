@@ -57,7 +57,7 @@ def read_file(content: bytes) -> JournalRecord:
     if version != VERSION:
         raise Unreadable(f"it has format {version}, which no release wrote")
     if len(body) < _FORMAT_3_HEADER.size:
-        raise Unreadable("it is damaged: its header is cut")
+        raise Unreadable("it is damaged: its header is truncated")
     checksum, written_at = _FORMAT_3_HEADER.unpack_from(body)
     payload = body[_FORMAT_3_HEADER.size :]
     if _checksum(written_at, payload) != checksum:
@@ -69,7 +69,7 @@ def split_version(content: bytes) -> tuple[int, bytes]:
     """Return the format's number, and the bytes after the first line. Raises like `read_file`."""
     line = _FIRST_LINE.match(content)
     if line is None:
-        raise Unreadable(f"it is damaged, or no journal: it begins with {content[:24]!r}")
+        raise Unreadable(f"it is damaged, or not a journal: it begins with {content[:24]!r}")
     version = int(line[1])
     if version > VERSION:
         raise TooNew(

@@ -29,8 +29,8 @@ KEEPALIVE_TIMEOUT_S = 15.0
 # The maximum size of one request. On a link it covers all bytes until the client is authenticated.
 REQUEST_BYTES_MAX = 32 << 10
 TOO_LARGE = (
-    f"a request to a lighthouse has at most {REQUEST_BYTES_MAX >> 10} kB, with its address and "
-    "headers, and none needs a body. In a browser, delete the cookies of this host.\n"
+    f"a request to a lighthouse may have at most {REQUEST_BYTES_MAX >> 10} kB, including its URL "
+    "and headers, and needs no body. In a browser, delete the cookies of this host.\n"
 )
 # After a 413 response, further bytes are read and discarded for this long. Most clients send all of
 # a request before they read, and would miss the response if the connection were cut at once.
@@ -236,11 +236,12 @@ def refuse_foreign_pages(*, has_token: bool) -> Middleware:
         host = request.headers.get("Host")
         origin = request.headers.get("Origin")
         if origin is not None and urlsplit(origin).netloc != host:
-            raise web.HTTPForbidden(text="pages of other sites have no business here\n")
+            raise web.HTTPForbidden(text="requests from pages of other sites are not allowed\n")
         # Every browser sends a Host header, so a request without one comes from no page.
         if not has_token and host is not None and not _is_local_name_or_ip(host):
             text = (
-                "without a job token this lighthouse answers to localhost and to addresses only\n"
+                "without a job token this lighthouse must be addressed as localhost, by its "
+                "machine's name, or by an IP address\n"
             )
             raise web.HTTPForbidden(text=text)
         return await handler(request)

@@ -84,7 +84,7 @@ class Orders:
         # An agent that has ended this group can still be reached over the link of another group.
         if not self.book.links_of(name) and (links := self.book.former_links_of(name)):
             self._send(Order(OrderKind.RESTART, name, why), links)
-            return f"{_display_name(name)}: starting again, with all restarts given back"
+            return f"{_display_name(name)}: starting again, with a full budget of restarts"
         links = self._require_links(name)
         if not is_forced:
             _check_that_others_hold_the_state(name, status)
@@ -93,7 +93,7 @@ class Orders:
         kill_after_s = 0.0 if _holds_no_state(name, status) else None
         # One order is enough. When that node leaves the rendezvous round, the others restart too.
         self._send(Order(OrderKind.RESTART, name, why, kill_after_s), links[:1])
-        return f"{_display_name(name)}: ending, and starting again; this uses up no restart"
+        return f"{_display_name(name)}: ending, and starting again; this does not use up a restart"
 
     def drain_outsider(self, name: str, status: Status, grace_s: float) -> str | None:
         """End a group outside of the quorum, and return the answer for the operator.
@@ -144,8 +144,8 @@ class Orders:
             )
         known = ", ".join(filter(None, self.book.groups())) or "none"
         if not name:
-            raise LookupError(f"say which group; those that `everstep run` looks after: {known}")
-        raise LookupError(f"no `everstep run` looks after a group {name!r}; such groups: {known}")
+            raise LookupError(f"say which group; `everstep run` manages these groups: {known}")
+        raise LookupError(f"no `everstep run` manages a group {name!r}; managed groups: {known}")
 
     # ---- the job
 
@@ -172,11 +172,11 @@ class Orders:
     def job_ended(self, get_status: Callable[[], Status | None], grace_s: float) -> None:
         """Start a timer that ends the groups which are still computing but hold no state.
 
-        Such a group cannot hear that the job is over, and its agent would wait for it for ever. The
+        Such a group cannot hear that the job is over, and its agent would wait for it forever. The
         timer fires before the grace period ends.
         """
         self.close()
-        # A leaving group waits for PATIENT_SHARE of the grace period. This is half of the rest.
+        # A leaving group waits for PATIENT_SHARE of the grace period. The timer gets half the rest.
         after_s = (1 - PATIENT_SHARE) * grace_s / 2
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             after_s, self._end_outsiders, get_status

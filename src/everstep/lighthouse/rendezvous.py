@@ -172,7 +172,7 @@ class RendezvousServer:
         return job_id in self._job_of.values()
 
     def last_worker_reports(self, job_id: str) -> list[LinkMessage]:
-        """Return the agents' last reports of their workers, for a job that starts anew.
+        """Return the agents' last reports of their workers, for a job that starts again.
 
         The agents do not send these reports again.
         """
@@ -203,7 +203,7 @@ class RendezvousServer:
             isinstance(message, NodeHello)
             and self._by_job_and_group.get((self._job_of[link], message.group)) is not rendezvous
         ):
-            self._close_link(link, "a link is for one group")
+            self._close_link(link, "a link cannot change its group")
             return
         if isinstance(message, LogsShown):
             reply = self._pending_logs.pop((link, message.number), None)
@@ -266,7 +266,7 @@ class RendezvousServer:
         if found is not None:
             return found
         if len(group) > REPLICA_ID_CHARS_MAX or not group.isprintable():
-            return f"a group's name has at most {REPLICA_ID_CHARS_MAX} printable characters"
+            return f"a group's name must have at most {REPLICA_ID_CHARS_MAX} printable characters"
         if len(self._by_job_and_group) >= GROUPS_MAX and not self._drop_idle_rendezvous():
             return f"the lighthouse serves {GROUPS_MAX} rendezvous, its limit"
         config = RendezvousConfig(
@@ -303,12 +303,12 @@ class RendezvousServer:
     def _crashed(self, rendezvous: "Rendezvous", error: Exception) -> None:
         """Drop a rendezvous that has met a bug, and close its links.
 
-        It starts anew when its nodes connect again and say which round they are in.
+        It starts again when its nodes connect again and say which round they are in.
         """
-        log.error("a rendezvous crashed job=%r; it starts anew", rendezvous.job_id, exc_info=error)
+        log.error("a rendezvous crashed job=%r; it starts again", rendezvous.job_id, exc_info=error)
         self._by_job_and_group = {
             key: other for key, other in self._by_job_and_group.items() if other is not rendezvous
         }
         for link in list(rendezvous.open_links):
             self._rendezvous_of.pop(link, None)
-            self._close_link(link, "the lighthouse met a bug in this rendezvous; it starts anew")
+            self._close_link(link, "internal error in the lighthouse; this rendezvous starts again")

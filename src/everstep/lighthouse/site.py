@@ -145,7 +145,7 @@ class Site:
                 rebuild.set_result(None)
         finally:
             # Wake the streams that still wait. They end if the site is closed, and otherwise they
-            # start this task anew.
+            # start this task again.
             self._next_rebuild.set_result(None)
 
     def _build(self, job_id: str) -> bytes:
@@ -153,7 +153,7 @@ class Site:
         if job_id:
             return msgspec.json.encode(self._jobs.summary(job_id, ROWS_MAX))
         names = self._jobs.names()
-        # The list shows no single groups.
+        # The list of jobs shows no individual groups.
         jobs = [self._jobs.summary(name, rows_max=0) for name in names[:JOBS_MAX]]
         return msgspec.json.encode(
             {"jobs": [job for job in jobs if job is not None], "count": len(names)}

@@ -135,7 +135,7 @@ def check_answer(token: bytes | None, challenge: Challenge, answer: Answer) -> A
         detail = (
             f"the lighthouse speaks protocol version {challenge.version}, "
             f"the client version {answer.version}: "
-            "their releases of everstep may be one apart at most; upgrade the older one"
+            "they must be at most one release of everstep apart; upgrade the older one"
         )
         return Refused(RefusalCode.BAD_VERSION, detail)
     if token is not None:
@@ -146,12 +146,12 @@ def check_answer(token: bytes | None, challenge: Challenge, answer: Answer) -> A
     if len(answer.nonce) != NONCE_BYTES:
         return Refused(
             RefusalCode.BAD_CONFIG,
-            f"a nonce of {len(answer.nonce)} bytes; it must have {NONCE_BYTES}",
+            f"the nonce has {len(answer.nonce)} bytes, but must have {NONCE_BYTES}",
         )
     if answer.role not in ROLES:
         return Refused(
             RefusalCode.BAD_CONFIG,
-            f"role {answer.role[:ROLE_CHARS_SHOWN]!r} is none of {', '.join(ROLES)}",
+            f"role {answer.role[:ROLE_CHARS_SHOWN]!r} is not one of {', '.join(ROLES)}",
         )
     if not 0 < len(answer.job_id) <= JOB_ID_CHARS_MAX or not answer.job_id.isprintable():
         shown = answer.job_id[:JOB_ID_CHARS_MAX]
@@ -214,11 +214,11 @@ def _signed_parts(label: str, challenge: Challenge, answer: Answer) -> tuple[str
 
 
 _TOKEN_MISSING = (
-    "this lighthouse wants the job token and the client has none: "
-    "give it the file of the lighthouse's --token-file in EVERSTEP_TOKEN_FILE"
+    "this lighthouse requires the job token and the client has none: "
+    "give it the file that is the lighthouse's --token-file, by setting EVERSTEP_TOKEN_FILE"
 )
 _TOKEN_WRONG = (
-    "the job token is not the lighthouse's: "
+    "the job token does not match the lighthouse's: "
     "compare EVERSTEP_TOKEN_FILE with the lighthouse's --token-file"
 )
 _SERVER_HAS_NO_TOKEN = (

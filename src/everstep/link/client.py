@@ -140,7 +140,7 @@ class LinkClient(Generic[MessageT]):
     def start(self) -> None:
         assert self._thread is None, "a LinkClient starts once"
         # A forked child must not keep our sockets (net/fork_guard.py), not even one that is still
-        # connecting. We create the selector ourselves, since it can list them all.
+        # connecting. The loop's selector knows them all, so we create it here for `_fds` to ask.
         self._selector = selectors.DefaultSelector()
         self._loop = asyncio.SelectorEventLoop(self._selector)
         thread = threading.Thread(target=self._thread_main, name="everstep-link", daemon=True)
@@ -279,7 +279,7 @@ class LinkClient(Generic[MessageT]):
                     if now >= warn_at:
                         warn_at = give_up_at
                         log.warning(
-                            "%s; it is tried for %.0f s more",
+                            "%s; retrying for another %.0f s",
                             self._unreachable_message("yet"),
                             give_up_at - now,
                         )

@@ -121,8 +121,8 @@ async def dial(
         if not is_one_lighthouse:
             several = " and ".join(url_of_task[leader] for leader in leaders)
             detail = (
-                f"{several} are lighthouses of their own: start them with one --state, or name one "
-                "of them"
+                f"{several} are independent lighthouses: start them with one --state that they "
+                "share, or name only one of them"
             )
             raise LighthouseRefused(RefusalCode.BAD_CONFIG, detail)
         on_doors(answers[0].doors)
@@ -162,9 +162,9 @@ def _forbidden_message(url: str) -> str:
     """Return the possible causes of an HTTP 403. aiohttp does not expose the response's body."""
     return (
         f"{url} answers, but forbids this connection (HTTP 403). A lighthouse without a job token "
-        "does so when it is called by another name than localhost or its machine's own: give its "
-        "IP address, or give it and this process a token (EVERSTEP_TOKEN_FILE). Otherwise a proxy "
-        "in between forbids it"
+        "does so when it is addressed by a host name other than localhost or its machine's own: "
+        "give its IP address, or give both it and this process a token (EVERSTEP_TOKEN_FILE). If "
+        "that is not the cause, a proxy in between forbids the connection"
     )
 
 

@@ -50,7 +50,11 @@ class Introduction(msgspec.Struct, frozen=True):
 
 
 class _ChannelThread:
-    """Runs one end of the channel. Until `join`, forked children do not keep that end's sockets."""
+    """The thread that runs one end of the channel.
+
+    It also guards that end's sockets from `start` to `join`. A child that is forked in this time
+    releases them, so that the other end notices when this process dies (net/fork_guard.py).
+    """
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None

@@ -89,7 +89,7 @@ class Letters:
         self.reasons: dict[str, str] = {}
         # The addresses at which something other than a failover agent of this job answers.
         self.foreign: set[str] = set()
-        # The local IP addresses that other agents have connected to.
+        # The local IP addresses that other agents have connected to. The dict is an ordered set.
         self.own_hosts: dict[str, None] = {}
 
     def start(self) -> None:
@@ -147,7 +147,7 @@ class Letters:
         reader = connection.reader
         connection.writer.write(REQUEST)
         if await reader.readexactly(len(SWITCHING)) != SWITCHING:
-            raise NotProven("what answers there takes no part in a failover")
+            raise NotProven("the server there does not take part in failover")
         listeners_nonce = await reader.readexactly(NONCE_BYTES)
         callers_nonce = secrets.token_bytes(NONCE_BYTES)
         nonces = listeners_nonce, callers_nonce
@@ -165,7 +165,7 @@ class Letters:
         self.reasons[address] = (
             "the connection closed" if isinstance(error, EOFError) else describe_error(error)
         )
-        # If the host has answered, that proves that no agent of this job is there.
+        # A refusal or a foreign answer proves that no agent of this job is there. Silence does not.
         has_host_answered = is_foreign or isinstance(error, ConnectionRefusedError)
         self._deliver(NoAnswer(address, has_host_answered))
 

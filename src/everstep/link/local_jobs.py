@@ -54,7 +54,7 @@ def last_ended(job_id: str | None) -> Summary:
     """
     summary = _parse_summary(local_lighthouses.kept_report(job_id))
     if summary is None:
-        raise ConfigError("what was kept of the job that ended last is damaged")
+        raise ConfigError("the saved report of the job that ended last is damaged")
     return summary
 
 

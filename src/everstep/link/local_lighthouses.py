@@ -159,7 +159,7 @@ def temporary_folder() -> Path:
         return Path(tempfile.gettempdir())
     except FileNotFoundError as error:
         raise ConfigError(
-            "there is no folder for temporary files that can be written: set TMPDIR to one, or, in "
+            "there is no writable folder for temporary files: set TMPDIR to one, or, in "
             "a container with a read-only root, mount one on /tmp (Kubernetes: an emptyDir; "
             "Docker: --tmpfs /tmp)"
         ) from error
@@ -216,7 +216,7 @@ def _folder() -> Path:
         status = folder.lstat()
     except OSError as error:
         raise ConfigError(
-            f"{folder} cannot be made: {error.strerror}; set TMPDIR to a folder of yours"
+            f"{folder} cannot be created: {error.strerror}; set TMPDIR to a folder that you own"
         ) from error
     is_open_to_others = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or is_open_to_others:

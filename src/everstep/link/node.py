@@ -58,7 +58,7 @@ WARN_AFTER_S = 2.0
 # A newly started lighthouse keeps places free until the job's previous nodes have had time to
 # reconnect. A waiting node cannot tell whether that is why it waits, or whether it is a spare. So
 # its warnings begin with these words.
-WAITING_PREFIX = "waiting: for some seconds if the lighthouse has just started or moved"
+WAITING_PREFIX = "waiting: this takes a few seconds if the lighthouse has just started or moved"
 
 log = logging.getLogger("everstep.rendezvous")
 
@@ -67,7 +67,7 @@ log = logging.getLogger("everstep.rendezvous")
 @functools.cache
 def _warn_spare_once() -> None:
     log.warning(
-        "%s. If this lasts, this node is a spare, and takes the place of the first that fails",
+        "%s. If it takes longer, this node is a spare, and replaces the first node that fails",
         WAITING_PREFIX,
     )
 
@@ -186,8 +186,8 @@ class NodeClient:
             _warn_spare_once()
         elif spec.any_group:
             log.warning(
-                "%s. If this lasts: a replica group needs %d nodes; "
-                "if all groups have them, this one is a spare",
+                "%s. If it takes longer, nodes are missing (a replica group needs %d nodes), "
+                "or all groups are complete and this one is a spare",
                 WAITING_PREFIX,
                 spec.min_nodes,
             )
@@ -199,8 +199,8 @@ class NodeClient:
             )
         elif spec.max_nodes == 1:
             log.warning(
-                "%s. If this lasts, another node runs this already, and this one is its spare; "
-                "a replica group of its own needs another --replica-group-id",
+                "%s. If it takes longer, another node already runs these workers, and this one is "
+                "its spare; a replica group of its own needs another --replica-group-id",
                 WAITING_PREFIX,
             )
         return True

@@ -82,7 +82,7 @@ class Sender:
         if self._queue.qsize() < QUEUED_MAX:
             self._queue.put(notification)
         else:
-            log.warning("not notified that %s: too many wait to be sent", notification.alarm.title)
+            log.warning("not notified that %s: the send queue is full", notification.alarm.title)
 
     def end(self) -> None:
         """Have the thread end after the notifications that are left. This never blocks."""
@@ -94,7 +94,7 @@ class Sender:
         self.end()
         self._thread.join(SEND_TIMEOUT_S + 1.0)
         if self._thread.is_alive():
-            log.warning("the receiver of --notify has not taken the last notification in time")
+            log.warning("the receiver of --notify did not accept the last notification in time")
 
     def _run(self) -> None:
         while (notification := self._queue.get()) is not None:

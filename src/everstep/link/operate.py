@@ -88,7 +88,7 @@ def due_alarms(target: LinkTarget, wanted: Ask) -> Answer:
     try:
         return msgspec.json.decode(text, type=Answer)
     except msgspec.MsgspecError as error:
-        raise ConfigError(f"{target.url} answers with no alarms: {error}") from error
+        raise ConfigError(f"the alarms from {target.url} cannot be decoded: {error}") from error
 
 
 def lighthouse_status(target: LinkTarget) -> dict[str, Any]:

@@ -70,21 +70,21 @@ class PathWatch:
                 continue
             due_after_s = wait.probe_after_s
             if last_probed_wait is not None and _is_same_collective(last_probed_wait, wait):
-                # The wait doubles before each further probe, so a long reduction gets few probes.
+                # Probe again when the time waited has doubled, so a long reduction gets few probes.
                 due_after_s = 2 * last_probed_wait.waited_s
             if wait.waited_s < due_after_s:
                 continue
             last_probed_wait = wait
             silent = await _silent_ranks(wait)
             # The probe took time, and the wait may have ended meanwhile.
-            wait = self._current_wait()
-            if silent and wait is not None and wait.quorum_id == last_probed_wait.quorum_id:
-                took = f"after {wait.waited_s:.1f} s in a collective"
+            wait_now = self._current_wait()
+            if silent and wait_now is not None and wait_now.quorum_id == wait.quorum_id:
+                took = f"after {wait_now.waited_s:.1f} s in a collective"
                 details = {}
                 for rank in silent:
-                    host, _ = wait.addresses[rank]
+                    host, _ = wait_now.addresses[rank]
                     details[rank] = f"no answer from {host}, {took}"
-                self._report(wait.quorum_id, details)
+                self._report(wait_now.quorum_id, details)
 
 
 def _is_same_collective(one: LongWait, other: LongWait) -> bool:

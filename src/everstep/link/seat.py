@@ -44,7 +44,7 @@ class SeatClient(NodeClient):
                 if not has_news and not has_warned and self.is_open:
                     has_warned = True
                     log.warning(
-                        "%s. If this lasts, nodes are missing (this job needs %d; start it on "
+                        "%s. If it takes longer, nodes are missing (this job needs %d; start it on "
                         "each, with the same --rdzv-id and address), or this node is a spare",
                         WAITING_PREFIX,
                         self._machine.spec.min_nodes,

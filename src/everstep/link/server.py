@@ -103,7 +103,8 @@ class LinkServer:
         self._doors = doors
         # The authenticated links, by number.
         self._links: dict[int, _Link] = {}
-        # All connections, including those that are not authenticated yet or are closing.
+        # All connections, including those that are not authenticated yet or are closing. This dict
+        # and `_handshakes` serve as ordered sets.
         self._connections: dict[_Link, None] = {}
         self._numbers = itertools.count(1)
         # The connections that are not authenticated yet, the oldest first.
@@ -126,7 +127,7 @@ class LinkServer:
         if "Origin" in request.headers:
             # Only browsers send an Origin. Without this check, any web page could reach this port
             # through its visitor's browser.
-            raise web.HTTPForbidden(text="browsers have no business here")
+            raise web.HTTPForbidden(text="browsers may not connect to this address")
         if len(self._connections) >= LINKS_MAX:
             raise web.HTTPServiceUnavailable(text=f"{LINKS_MAX} links are open; this is the limit")
         websocket = web.WebSocketResponse(
@@ -237,7 +238,7 @@ class LinkServer:
             return verdict
         if answer.role not in self._roles:
             return Refused(
-                RefusalCode.BAD_CONFIG, f"there is nobody here to talk to a {answer.role}"
+                RefusalCode.BAD_CONFIG, f"this server does not serve the role {answer.role}"
             )
         if not self._is_leading():
             return Refused(RefusalCode.BUSY, "another lighthouse leads")
@@ -356,7 +357,7 @@ class _Link:
             return True
         unsent_bytes = self.transport.get_write_buffer_size()
         if unsent_bytes > SEND_BYTES_MAX:
-            self.why_closed = f"it does not read: {unsent_bytes} bytes wait for it"
+            self.why_closed = f"it does not read: {unsent_bytes} bytes are queued for it"
             return False
         self.transport.write(frame)
         return True

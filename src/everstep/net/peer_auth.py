@@ -110,7 +110,7 @@ def unseal(secret: bytes, name: str, sealed: bytes) -> bytes:
     """Return the value that `seal` has signed. Raise NotProven if its MAC is wrong."""
     value = sealed[:-MAC_BYTES]
     if not hmac.compare_digest(sealed, seal(secret, name, value)):
-        raise NotProven(f"{name} was not said by a member of this job")
+        raise NotProven(f"{name} was not signed by a member of this job")
     return value
 
 
@@ -303,7 +303,7 @@ class Call:
         try:
             family, _, _, _, target = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
         except UnicodeError as error:
-            raise OSError(f"{address[0]!r} is no name of a host") from error
+            raise OSError(f"{address[0]!r} is not a valid host name") from error
         self._family = family
         self._target = target
         self._badge = badge
@@ -391,7 +391,7 @@ class Call:
             more = self.sock.recv(count - len(self._received))
             if not more:
                 raise ConnectionResetError(
-                    "the other end closed the connection within the handshake"
+                    "the other end closed the connection during the handshake"
                 )
             self._received += more
 

@@ -1,7 +1,7 @@
 // The lighthouse's page. It shows what /api/v1/watch sends, about once a second, and computes nothing but times.
 "use strict";
 
-// A page of `everstep report` has all that it shows in it, and asks nobody.
+// A page of `everstep report` contains all its data, and sends no requests.
 const report = JSON.parse(document.getElementById("report")?.textContent ?? "null");
 const JOB_PATH = "/jobs/";
 const jobInPath = () =>
@@ -63,7 +63,7 @@ function clock(at, now) {
   return now - at > HALF_A_DAY_S ? `${date.toLocaleDateString()} ${time}` : time;
 }
 
-// In two units, such as "2 h 10 min".
+// Format a duration in up to two units, such as "2 h 10 min".
 function exactDuration(seconds) {
   if (seconds < 10) return `${Math.max(0, Number(seconds.toFixed(1)))} s`;
   const [unitSize, smallerUnitSize] = UNITS.map(([size]) => size).filter((size) => seconds >= size);
@@ -181,7 +181,7 @@ function table(summary) {
   const hidden = summary.known - summary.groups.length;
   return [
     h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, summary.groups.map((group) => row(group, summary)))),
-    hidden > 0 && h("p", { class: "dim" }, `and ${formatCount(hidden)} more, which are not in more trouble than these`)];
+    hidden > 0 && h("p", { class: "dim" }, `and ${formatCount(hidden)} more, none in worse trouble than these`)];
 }
 
 function excluded(summary) {
@@ -192,7 +192,7 @@ function excluded(summary) {
 
 function lane(group, from, now) {
   const bars = group.turns.map(([at, state], i) => {
-    if (["finished", "left"].includes(state)) return null; // nobody misses it
+    if (["finished", "left"].includes(state)) return null; // it ended on purpose, so it is not drawn as absent
     const until = i + 1 < group.turns.length ? group.turns[i + 1][0] : now;
     const scale = 1000 / Math.max(now - from, 1);
     return h("rect", { class: laneOf(state), x: ((at - from) * scale).toFixed(1), y: 0, height: 10,
@@ -216,8 +216,8 @@ function timeline(summary) {
       h("span", {}, h("svg", { viewBox: "0 0 1 1" }, h("rect", { class: name, width: 1, height: 1 })), text)))];
 }
 
-// `points`: pairs of seconds ago and a number, oldest first. From `bottom`, or from the lowest.
-// `marks`: pairs of seconds ago and what happened then.
+// Draw a curve. `points` are pairs [seconds ago, number], oldest first, and `marks` are pairs [seconds ago, text].
+// The y axis begins at `bottom`, or without one at the lowest number.
 function chart(title, points, format, bottom, marks = []) {
   if (points.length < 3) return [];
   const [oldest, numbers] = [points[0][0], points.map(([, number]) => number)];
@@ -326,8 +326,8 @@ async function showLog(jobId, group) {
 async function showFailure(jobId, group) {
   const text = report ? report.words[group.name] : await readLog({ job: jobId, group: group.name });
   openDialog(h("b", {}, `Group ${group.name}: ${group.failure}`),
-    h("pre", { tabindex: 0 }, text || "It left no last words here."),
-    group.log && h("p", {}, "All of it: ", h("code", {}, `${group.host}:${group.log}`)), closeButton());
+    h("pre", { tabindex: 0 }, text || "No output of this failure was recorded here."),
+    group.log && h("p", {}, "Full log: ", h("code", {}, `${group.host}:${group.log}`)), closeButton());
 }
 
 function confirmThen(question, verb, query) {
@@ -356,7 +356,7 @@ function askForKey() {
   input.focus();
 }
 
-// ---- the lighthouse. The key travels in a header, never by itself: other sites cannot use it.
+// ---- the lighthouse. The key goes in a header, which a browser never adds by itself, so other sites cannot use it.
 
 function request(path, options = {}) {
   const key = sessionStorage.getItem("key");
@@ -399,7 +399,7 @@ function showStaleness() {
   const isStale = lastMessageAt > 0 && silence > 5;
   const link = document.getElementById("link");
   link.className = isStale ? "bad" : "";
-  link.textContent = isStale ? `the lighthouse has not answered for ${duration(silence)}; what you see is as old` : "";
+  link.textContent = isStale ? `the lighthouse has not answered for ${duration(silence)}; this page shows the state from then` : "";
   // The key goes along only if the reader follows a link.
   const key = sessionStorage.getItem("key");
   const place = location.pathname + (key ? `#key=${encodeURIComponent(key)}` : "");
