@@ -5,6 +5,7 @@ real disk is filled, and what the folder really holds is neither read nor damage
 """
 
 import contextlib
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -51,10 +52,10 @@ class Storage:
     def large_files(self) -> dict[Path, FileStatus]:
         """Return the files that have more than half the size of the largest one."""
         found = {}
-        # The job deletes old checkpoints meanwhile.
-        with contextlib.suppress(FileNotFoundError):
-            for file in self._folder.rglob("*"):
-                if file.is_file():
+        # The job deletes old checkpoints meanwhile. `os.walk` passes over a folder that has gone.
+        for folder, _, names in os.walk(self._folder):
+            for file in (Path(folder, name) for name in names):
+                with contextlib.suppress(FileNotFoundError):
                     stat = file.stat()
                     found[file] = FileStatus(stat.st_size, stat.st_mtime)
         largest = max((status.size for status in found.values()), default=0)

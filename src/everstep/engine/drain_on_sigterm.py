@@ -60,15 +60,17 @@ class DrainOnSigterm:
                 os.kill(os.getpid(), signum)
             return
         self._request_leave()
-        name = signal.Signals(signum).name
-        has_agent = bool(agent_folder())
-        if has_agent:
-            # The agent also signals the ranks of a group that has failed, which reach no further
-            # step boundary. The agent's own log gives the reason.
-            consequence = "this worker is asked to end"
-        else:
-            consequence = "this group leaves at the next step boundary"
-        line = f"everstep: {name}: {consequence}\n"
+        line = f"everstep: {signal.Signals(signum).name}: {_consequence()}\n"
         # The write fails if nobody reads stderr any more.
         with contextlib.suppress(OSError):
             os.write(_STDERR, line.encode())
+
+
+def _consequence() -> str:
+    """Return what the user is told will follow the signal."""
+    has_agent = bool(agent_folder())
+    if has_agent:
+        # The agent also signals the ranks of a group that has failed, which reach no further step
+        # boundary. The agent's own log gives the reason.
+        return "this worker is asked to end"
+    return "this group leaves at the next step boundary"
