@@ -56,7 +56,7 @@ def parse() -> argparse.Namespace:
     add("--seed", type=int, default=0)
     add("--kinds", type=lambda text: tuple(text.split(",")), default=(), help="such as node,hang")
     add("--model", default="small", help="small, tiny, or a name such as openai-community/gpt2")
-    add("--nproc-per-node", type=int, default=2)
+    add("--nproc-per-node", type=int, default=1, help="the ranks of each of the three groups")
     add("--rivals", nargs="*", choices=list(RIVALS), default=list(RIVALS), help="none if empty")
     add("--rival-failures", type=int, default=25)
     add("--rival-timeout", type=float, default=10.0, help="seconds; more than a step takes")

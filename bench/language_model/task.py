@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-# A sample has this many tokens, and each rank takes one sample in a step. With more, six ranks on
+# A sample has this many tokens, and each rank takes one sample in a step. With more, three groups on
 # two cores would not make a step in 0.3 s.
 CONTEXT = 32
 BATCH_SIZE = 1

@@ -36,7 +36,8 @@ def claims(results, holds):
 @pytest.mark.parametrize("seed", [0])
 def test_a_short_campaign_passes_every_check(spawn, tmp_path, seed):
     results = tmp_path / "results"
-    options = f"--model tiny --failures 15 --seed {seed} --rivals --results {results}"
+    options = f"--model tiny --nproc-per-node 2 --failures 15 --seed {seed} --rivals"
+    options += f" --results {results}"
     campaign = spawn([str(LANGUAGE_MODEL), *options.split()])
     assert campaign.wait(DEADLINE_S) == 0, campaign.output()
     assert claims(results, False) == claims(results, None) == set()
