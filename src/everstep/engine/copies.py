@@ -103,7 +103,9 @@ class Copies:
             return
         odd_ranks = ", ".join(names[rank] for rank in finding.differing)
         what = f"{finding.what} ({odd_ranks})" if odd_ranks else finding.what
-        if finding.verdict is not Verdict.ROUNDING and not self._comparison.levels:
+        # "Levels" is a verb: the option levels out any difference, with the weights of rank 0.
+        may_overwrite = finding.verdict is Verdict.ROUNDING or self._comparison.levels
+        if not may_overwrite:
             raise ReplicasDiffer(_COPIES_DIFFER.format(what))
         if self.siblings.rank == 0 and not self._has_warned:
             self._has_warned = True

@@ -89,8 +89,8 @@ class SampleSources:
         self._sources: dict[str, Samples] = {}
         # The number of sources that were made without a name, for each kind, such as "sampler".
         self._unnamed: collections.Counter[str] = collections.Counter()
-        # The weight of the batches drawn last. A second optimizer's step uses the same batches.
         # A *weight* is the number of batches that the gradients sum up. With 0 they do not count.
+        # This is the weight in the last row that `contribution` has combined.
         self._last_weight = 1
         # These are the sources' headers in the step at hand.
         self._headers: list[SourceHeaders] = []
@@ -130,7 +130,8 @@ class SampleSources:
         # `slots` is the number of parts into which a source has divided the step's samples. It is 0
         # for a source that has not drawn.
         drawing = [contribution for contribution in by_source.values() if contribution.slots]
-        # If no source has drawn, a weight of 0 stays 0, and any other becomes 1.
+        # If no source has drawn, as in a second optimizer's step, the last batches are used again.
+        # They count as one batch, or not at all if they did not count before.
         self._last_weight = max((row.weight for row in drawing), default=min(self._last_weight, 1))
         # The combined row needs `digest`, so that the lineage depends on the samples, and `draws`,
         # which the ranks of a group compare.

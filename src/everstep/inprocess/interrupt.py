@@ -372,7 +372,7 @@ class Interrupter:
         return _Position(stack, f" at {where}" if where else "")
 
     def _end_function(self) -> None:
-        """Cut connections and send the signal until the function ends. Later rounds cut more."""
+        """Cut connections and send the signal until the function ends. Cut more as time passes."""
         began_at = time.monotonic()
         with self._atomic_lock:
             if not self._must_end():
@@ -383,11 +383,11 @@ class Interrupter:
             with self._atomic_lock:
                 if not self._must_end():
                     return
-                is_stuck = not self._is_cleaning_up(handled_error())
+                has_reacted = self._is_cleaning_up(handled_error())
                 elapsed_s = time.monotonic() - began_at
                 self._cut(
-                    stores_too=is_stuck and elapsed_s > CUT_STORES_AFTER_S,
-                    all_new=is_stuck and elapsed_s > CUT_ALL_AFTER_S,
+                    stores_too=not has_reacted and elapsed_s > CUT_STORES_AFTER_S,
+                    all_new=not has_reacted and elapsed_s > CUT_ALL_AFTER_S,
                 )
                 signal.pthread_kill(threading.main_thread().ident or 0, SIGNAL)
             with self._changed:

@@ -49,7 +49,9 @@ def with_token(settings: JobSettings) -> JobSettings:
     Raises ConfigError.
     """
     meeting = settings.meeting
-    if meeting.hosts_lighthouse or meeting.lighthouse_port:
+    # If another node's agent hosts the lighthouse, `lighthouse_port` is set here too.
+    is_in_an_agent = meeting.hosts_lighthouse or meeting.lighthouse_port != 0
+    if is_in_an_agent:
         is_local = is_loopback(meeting.lighthouse_bind)
     else:
         is_local = local_lighthouses.find(meeting.lighthouse or "") is not None

@@ -96,7 +96,8 @@ class Reconfigurer:
         state = self._state
         self._joiners.pop(member, None)
         if cause in KNOWN_DEAD and member in state.known_members:
-            # A group is *gone* if it is certain that none of its processes holds state.
+            # A group is *gone* if it certainly holds no state, whether it is dead or alive. The
+            # lighthouse then does not wait for that group's state.
             state.note_gone(member.replica_id)
         if member in state.suspects:
             return self._add_evidence(member, cause, now)
@@ -121,7 +122,8 @@ class Reconfigurer:
         """Act on more evidence against a member that is a suspect already."""
         state = self._state
         self._revise_cause(suspect, cause)
-        # A round waits for a suspect only if all members had fallen silent together.
+        # Usually a round waits for no suspect. It does if all members had fallen silent together,
+        # and then this evidence may end the wait.
         if state.round is None or suspect not in state.round.unanswered:
             return []
         if cause not in WILL_NOT_RETURN:
@@ -642,10 +644,11 @@ class Reconfigurer:
 
     def _expects_successor(self, now: float) -> bool:
         """Return whether a group may still get ready to take over from the last members."""
-        waiting = filter(None, map(self._roster.of, self._joiners))
-        # No joiner can come if there is none, or if each one either runs another release of
-        # Everstep (`kept_out_for`) or has stopped trying to join (`stays_out_for`).
-        if all(peer.kept_out_for or peer.heartbeat.stays_out_for for peer in waiting):
+        joiners = filter(None, map(self._roster.of, self._joiners))
+        # A joiner will not enter if it runs another release of Everstep (`kept_out_for`), or has
+        # stopped trying to join (`stays_out_for`).
+        if all(peer.kept_out_for or peer.heartbeat.stays_out_for for peer in joiners):
+            # No present joiner will enter, but a new group may connect until the deadline.
             return self.successor_deadline is not None
         # A joiner is connected but not ready, and may hang. So it gets a single short wait.
         if not self._has_awaited_joiners:
@@ -670,11 +673,11 @@ class Reconfigurer:
         job_releases = releases.of_job(self._state)
         for member in self._joiners:
             peer = self._roster.of(member)
-            is_kept_out = (
+            is_distrusted = (
                 member in self._state.suspects
                 or self._state.paths.pause_of(member.replica_id) is not None
             )
-            if peer is None or peer.link is None or is_kept_out or current.is_member(member):
+            if peer is None or peer.link is None or is_distrusted or current.is_member(member):
                 continue
             if not self._runs_release(peer, job_releases):
                 continue

@@ -152,7 +152,8 @@ class Saving:
         parts = {
             receipt.file: tuple(entry.part for entry in receipt.entries) for receipt in receipts
         }
-        # A data file must end where its last part ends. It has at least one part: its rank's tree.
+        # A data file must end where its last part ends. It has at least one part, which describes
+        # the structure of its rank's state (tree.py).
         for file, (*_, last) in parts.items():
             if sizes.get(file) != last.offset + last.length:
                 raise NotWritten(f"{self.url}/{file} does not have the size that was written")
@@ -190,6 +191,8 @@ class Saving:
         try:
             intent = self._poll(self._find_intent)
             self._job = intent.job
+            # Rank 0 writes each unsharded tensor. This rank writes it too, as `rankN.NAME`, only if
+            # its values differ.
             for path, digest in digests.items():
                 if intent.tensors.get(path) == digest:
                     self._copy.skip_duplicate(path)
