@@ -116,7 +116,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     store: str = ""
     # The URL of the server from which joiners fetch its state.
     recovery: str = ""
-    # Its group has joined this history after a failure (core/lighthouse/ending.py).
+    # The member has failed earlier in this history, and has rejoined (core/lighthouse/ending.py).
     has_returned: bool = False
 
 
@@ -185,7 +185,7 @@ class LineageEntry(msgspec.Struct, frozen=True, array_like=True):
 
     step: int
     attempt: int
-    # The quorum that computed the step's first reduction. Its members are the contributors.
+    # The quorum that computed the step's first reduction. All contributors are members of it.
     quorum_id: QuorumId
     # The number of members of that quorum that contributed samples.
     contributors: int
@@ -259,6 +259,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
         If so, the quorum has committed no step, since a commit needs every member's vote. A member
         that has run along has voted, so this is false for it.
         """
+        # A member that has run along has no lineage either, but `has_dropped` is set for it.
         return self.lineage is None and not self.has_dropped
 
     @property

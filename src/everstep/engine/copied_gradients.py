@@ -151,6 +151,7 @@ class _Rows:
         """Copy the averages into `.grad`. A parameter that nobody has used keeps None."""
         if self._are_all_dense:
             # The marks are not needed here, and reading them would make the host wait for the GPU.
+            # Every parameter has a `.grad` here. The test for None is for the type checker.
             gradients = [weight.grad for weight in self._parameters if weight.grad is not None]
             copy_each(gradients, self._views)
             return

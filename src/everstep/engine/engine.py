@@ -159,8 +159,8 @@ class Engine:
         self._are_joiners_waiting = False
         # This group lost its place in the quorum in the last step, and must join again.
         self._was_left_out = False
-        # A forward pass or `zero_grad()` would have begun the step. That is postponed, since the
-        # script is about to reach an entrance.
+        # The step begins only at the entrance that the script is about to reach, although a forward
+        # pass or `zero_grad()` has come already.
         self._awaits_entrance = False
         # A group that was left out in the middle of an iteration takes no part in the rest of it.
         # This is how many more steps it sits out at most. The end of the iteration resets it to 0.
@@ -429,9 +429,9 @@ class Engine:
         self._awaits_entrance = False
         if self._are_joiners_waiting and not self._was_left_out:
             self.be_in_step()
-        else:
+        elif not self._steps_to_sit_out:
             # This group must not take the state over in the middle of a pass. It sits the step out.
-            self._steps_to_sit_out = self._steps_to_sit_out or 1
+            self._steps_to_sit_out = 1
 
     def be_in_step(self) -> None:
         """Begin a step. If necessary, first join, fetch the state, and enter the quorum.
@@ -443,8 +443,8 @@ class Engine:
             self.stepper.runs_along = self._can_run_along
             for prepare in self._preparations:
                 prepare()
-        elif self._is_left_out_within_iteration():
-            self._steps_to_sit_out = self._steps_to_sit_out or SIT_OUT_STEPS_MAX
+        elif self._is_left_out_within_iteration() and not self._steps_to_sit_out:
+            self._steps_to_sit_out = SIT_OUT_STEPS_MAX
         if self._steps_to_sit_out:
             return
         self._are_joiners_waiting = False
@@ -647,6 +647,7 @@ class Engine:
     def _prepare_vote(self, turn: str) -> None:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
         self._handle_missing_entrance()
+        # A group that sits out is treated like one that runs along: it may still register parts.
         self.live_state.end_first_step(runs_along=self._steps_to_sit_out > 0 or self.runs_along_now)
         self._entrances.step_made()
         self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
@@ -667,6 +668,7 @@ class Engine:
     def _vote(self, objection: str) -> StepResult:
         decision = self.stepper.decide(lambda: objection or self._find_objection())
         if decision.is_left_out:
+            # Sit out the rest of the iteration. `decide` undoes this if no step of it remains.
             self._steps_to_sit_out = SIT_OUT_STEPS_MAX
         return decision
 
@@ -693,7 +695,9 @@ class Engine:
         is_first = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
         all_groups = max(decision.participants, self.announced_groups)
-        self.times.step_committed(decision.participants / all_groups, decision.participants)
+        self.times.step_committed(
+            share=decision.participants / all_groups, groups=decision.participants
+        )
         presence.replica.saved_at = checkpoints.saved_at
         presence.replica.failed_save = checkpoints.failed_save
         presence.log_if_back(decision.step, decision.contributions)
@@ -931,7 +935,10 @@ class Engine:
             return ""
 
     def _place(self) -> ManagerSettings:
-        """Return the settings. Before the start they are read anew, since they may still change."""
+        """Return the settings, which give this process's place in the job: lighthouse, group, rank.
+
+        Before the start they are read at each call, since they may still change.
+        """
         return self._settings or manager_settings(**self._arguments)
 
     # ---- the engine's own part of the state that a joiner takes over
@@ -953,14 +960,17 @@ class Engine:
         self.comparison.load_state_dict(state["comparison"])
         self.holdings.state_replaced()
         self._turns.load_state_dict(state["turns"])
-        self.uneven_passes.first_members = []
-        if not self.live_state.is_from_checkpoint:
-            self._entrances.load_state_dict(state.get("entrances", {}))
+        # `first_members` describes the members of the history's first step.
+        if self.live_state.is_from_checkpoint:
+            # A new history begins. The checkpoint's `makes_optional` is ignored too, since the
+            # script may have been fixed after it was written.
+            self.uneven_passes.first_members = []
+        else:
             self.uneven_passes.first_members = state.get("first_members", [])
+            self._entrances.load_state_dict(state.get("entrances", {}))
+            if self._stepper is not None:
+                self._stepper.makes_optional = state.get("makes_optional", True)
         self.uneven_passes.are_announced = state.get("announces_passes", False)
         self.batches_committed = state["batches_committed"]
         self.times.load_state_dict(state["time"])
-        # A checkpoint's value is ignored: the script may have been fixed since it was written.
-        if self._stepper is not None and not self.live_state.is_from_checkpoint:
-            self._stepper.makes_optional = state.get("makes_optional", True)
         self.live_state.checkpoints.state_replaced(state["since_checkpoint_s"])

@@ -160,9 +160,7 @@ class Starter:
                 with contextlib.suppress(WorkerNotStarted):
                     return self._make_worker(standby, launch, fds)
             # No standby is left that fits, so start a new interpreter that preloads nothing.
-            interpreter = self._start_interpreter(
-                launch.environment, fds.streams, Standbys(preload=()), READY_TIMEOUT_S
-            )
+            interpreter = self._start_interpreter(launch.environment, fds.streams, READY_TIMEOUT_S)
             return self._make_worker(interpreter, launch, fds)
 
     def prepare_standby(self, environment: Mapping[str, str]) -> None:
@@ -175,7 +173,11 @@ class Starter:
                 return
             stdin = stdout = stderr = devnull.fileno()
             standby = self._start_interpreter(
-                environment, (stdin, stdout, stderr), self._settings, IMPORT_TIMEOUT_S
+                environment,
+                (stdin, stdout, stderr),
+                IMPORT_TIMEOUT_S,
+                preload=self._settings.preload,
+                search_path=self._settings.search_path,
             )
             with self._lock:
                 self._standbys.append(standby)
@@ -205,17 +207,19 @@ class Starter:
         self,
         environment: Mapping[str, str],
         streams: tuple[int, ...],
-        modules: Standbys,
         timeout_s: float,
+        *,
+        preload: tuple[str, ...] = (),
+        search_path: str = "",
     ) -> _Interpreter:
-        """Start an interpreter, and return it once it has imported its modules and waits for GO."""
+        """Start an interpreter, and return it once it has imported `preload` and waits for GO."""
         agent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with child_end:
             args = [
                 str(child_end.fileno()),
                 str(os.getpid()),
-                modules.search_path,
-                ",".join(modules.preload),
+                search_path,
+                ",".join(preload),
                 TITLE_PADDING,
             ]
             command = [self._python, "-u", "-c", BOOTSTRAP_CODE, *args]

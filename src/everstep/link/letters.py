@@ -48,6 +48,8 @@ IDLE_TIMEOUT_S = 5.0
 LETTER_BYTES_MAX = 64 << 20
 # Letters to a peer are dropped while its write buffer holds this many bytes.
 UNSENT_BYTES_MAX = 1 << 20
+# One read from a connection returns at most this many bytes.
+READ_BYTES_MAX = 1 << 20
 # At most this many letters are queued while a connection is being made. Older ones are dropped.
 QUEUED_MAX = 8
 # If more incoming connections than this are not authenticated yet, the oldest is aborted.
@@ -213,7 +215,7 @@ class Letters:
         received = bytearray()
         addresses = {address for address, known in self._routes.items() if known is connection}
         try:
-            while data := await connection.reader.read(UNSENT_BYTES_MAX):
+            while data := await connection.reader.read(READ_BYTES_MAX):
                 connection.last_received_at = time.monotonic()
                 received += data
                 while letter := frames.take_message(received, _decoder, LETTER_BYTES_MAX):

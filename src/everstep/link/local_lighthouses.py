@@ -110,8 +110,10 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
         if entry is None:
             continue
         if _is_listening(entry.url):
-            # Under failover each agent of a job has an entry. Only the first of them is returned.
-            found.setdefault((entry.job_id, entry.endpoints or entry.url), entry)
+            # Under failover each agent of a job has an entry with the same endpoints, and only the
+            # first is returned. An entry without endpoints is told apart by its URL.
+            job = entry.job_id, entry.endpoints or entry.url
+            found.setdefault(job, entry)
         else:
             path.unlink(missing_ok=True)
     return [entry for entry in found.values() if job_id in (None, entry.job_id)]

@@ -14,9 +14,10 @@ from typing import NamedTuple
 log = logging.getLogger("everstep")
 
 # The file holds the first three fields of a Progress. One more byte is there if `has_departed`.
-STEPS = struct.Struct("<QQ?")
-_DONE_OFFSET = STEPS.size - 1
-_DEPARTED_OFFSET = STEPS.size
+_FIELDS = struct.Struct("<QQ?")
+# `is_done` is the last byte of the three fields.
+_DONE_OFFSET = _FIELDS.size - 1
+_DEPARTED_OFFSET = _FIELDS.size
 
 
 class Progress(NamedTuple):
@@ -37,10 +38,10 @@ def read_progress(path: Path) -> Progress | None:
     """Return what an ended worker has written, or None if it had no Manager or the file is gone."""
     try:
         data = path.read_bytes()
-        steps, reached, is_done = STEPS.unpack_from(data)
+        steps, reached, is_done = _FIELDS.unpack_from(data)
     except (OSError, struct.error):
         return None
-    return Progress(steps, reached, is_done, has_departed=len(data) > STEPS.size)
+    return Progress(steps, reached, is_done, has_departed=len(data) > _FIELDS.size)
 
 
 class StepsFile:
@@ -57,14 +58,14 @@ class StepsFile:
             try:
                 self._fd = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
                 # A file that is not empty tells the agent that the script has a Manager.
-                os.ftruncate(self._fd, STEPS.size)
+                os.ftruncate(self._fd, _FIELDS.size)
             except OSError as error:
                 log.warning("the agent cannot see this process's progress: %s", error)
 
     def count(self, step: int) -> None:
         """Record that this process has committed one more step. `step` is the job's step number."""
         self._steps += 1
-        self._write(STEPS.pack(self._steps, step, False), offset=0)
+        self._write(_FIELDS.pack(self._steps, step, False), offset=0)
 
     def finish(self) -> None:
         """Note that the training is done: the script has left its Manager without an error."""

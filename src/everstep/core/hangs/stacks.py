@@ -92,7 +92,8 @@ def waits_for_others(stacks: str) -> bool | None:
             # Such code waits on behalf of its caller, so the caller's frame decides.
             continue
         if function in _WRAPPER_FUNCTIONS:
-            # The thread is inside the wrapped module, which shows no frame if it is written in C.
+            # A module that is written in C has no frame of its own. So if the innermost frame is
+            # the wrapper's, the thread computes in the wrapped module.
             return False
         return any(part in file for part in _WAITS_IN_FILES) or function in _WAITS_IN_FUNCTIONS
     return False
