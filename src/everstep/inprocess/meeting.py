@@ -111,6 +111,7 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     # torch's stubs do not export this name.
     from torch.distributed import rendezvous  # type: ignore[attr-defined]
 
+    # Rank 0 may host this store itself. If it freed the store early, slower ranks would lose it.
     store, _, _ = next(rendezvous("env://", timeout=timedelta(seconds=terms.join_timeout_s)))
     deadline = time.monotonic() + terms.join_timeout_s
     address = master_address()

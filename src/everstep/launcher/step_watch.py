@@ -82,8 +82,10 @@ class StepWatch:
             timeout_s=options.hang_timeout,
         )
         self._judge = StallJudge(policy)
-        shortest_limit_s = max(min(policy.floor_s, self._judge.limit_s), POLL_S)
-        self._poll_s = min(POLL_S, shortest_limit_s / POLLS_PER_LIMIT_MIN)
+        shortest_limit_s = min(policy.floor_s, self._judge.limit_s)
+        fastest_poll_s = POLL_S / POLLS_PER_LIMIT_MIN
+        wanted_poll_s = max(shortest_limit_s / POLLS_PER_LIMIT_MIN, fastest_poll_s)
+        self._poll_s = min(wanted_poll_s, POLL_S)
         self._ranks: dict[str, _Rank] = {}
         self._ended: set[str] = set()
         self._has_started = False
@@ -175,7 +177,7 @@ class StepWatch:
             stall = msgspec.structs.replace(stall, is_overdue=False)
         self._log(stall)
         self._stall = stall
-        # The count is the highest of all ranks. The rank only serves to check for a Manager.
+        # Report the highest step count of all ranks. Any rank will do to look for a Manager.
         any_rank = running[next(iter(stepped))]
         self._report_steps(any_rank, self._judge.steps)
         if stall is None or not stall.is_overdue:

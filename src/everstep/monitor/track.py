@@ -48,8 +48,8 @@ class Track:
         if number <= WARM_UP:
             self._warm_up_ns = max(self._warm_up_ns, duration_ns)
             return NO_THRESHOLD, 0
-        # One Track measures the time outside of `with es.section()` blocks for all threads. Each
-        # thread numbers its own intervals, and the thread that has seen the most sets the count.
+        # Threads may share a Track, such as the one for the time between `es.section()` blocks.
+        # Each numbers its own intervals from 1 on, and the highest number sets the count.
         self._count = max(self._count, self._seeded_count + number - WARM_UP)
         self._peak_at = self._peak_at or now
         peak_age_s = (now - self._peak_at) / 1e9

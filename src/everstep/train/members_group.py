@@ -23,6 +23,11 @@ from everstep.errors import ConfigError
 if TYPE_CHECKING:
     from everstep.engine.engine import AllReduce, Engine
 
+# Gathers and broadcasts are done by summing tables of bytes, with one *row* for each sender. Each
+# row begins with a header, whose first byte is 1 if the row was filled. The header's length keeps
+# the data behind it aligned for every dtype.
+_HEADER_BYTES = 16
+
 _group_numbers = itertools.count()
 
 
@@ -200,9 +205,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
         members, my_rank = self._begin_step()
         op = "sum" if opts is None else name_of_reduction(opts)
-        for rows in inputs:
-            _check_count(len(rows), members)
-        stacks = [torch.stack(rows) for rows in inputs]
+        for parts in inputs:
+            _check_count(len(parts), members)
+        stacks = [torch.stack(parts) for parts in inputs]
 
         def copy_results() -> None:
             for output, stack in zip(outputs, stacks, strict=True):
@@ -283,12 +288,6 @@ class _Work(torch.distributed.Work):
         future: torch.futures.Future[Any] = torch.futures.Future()
         future.set_result(self._outputs)
         return future
-
-
-# Gathers and broadcasts are done by summing tables of bytes, with one *row* for each sender. Each
-# row begins with a header, whose first byte is 1 if the row was filled. The header's length keeps
-# the data behind it aligned for every dtype.
-_HEADER_BYTES = 16
 
 
 def _make_rows(count: int, tensor: Tensor, filled_row: int | None, min_bytes: int = 0) -> Tensor:

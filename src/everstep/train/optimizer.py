@@ -25,7 +25,7 @@ from everstep.train.optimizer_checks import check_optimizer, check_schedulers
 from everstep.train.optimizer_state import load_state_of, name_of, state_of
 from everstep.train.script_schedulers import ScriptSchedulers
 
-# If the script also steps the `schedulers=` after this many steps in a row, it gets a ConfigError.
+# A script that also steps the `schedulers=` itself, this many times in a row, gets a ConfigError.
 DOUBLE_STEPS_MAX = 3
 
 
@@ -212,7 +212,8 @@ class Optimizer(torch.optim.Optimizer):
         This runs before the group joins the job, so that no other group has to wait for it.
         """
         schedulers = self._script_schedulers.find()
-        # If the script has loaded a checkpoint by itself, its initial settings are already lost.
+        # Committed batches at this point mean that the script has loaded a checkpoint by itself.
+        # Its initial settings are then already lost.
         if self._engine.batches_committed == 0:
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 

@@ -8,7 +8,9 @@ rules on the link thread, and P rules concern partial members (partial.py). Thre
 - *Barrier*: the first collective of a new quorum, in which the members compare their states.
 - *Settled*: the member has passed that barrier and has the state, so it can reduce and vote.
 
-A member whose `lineage` is None has no state: it has yet to join, or it was evicted.
+A member whose `lineage` is None has no state: it has yet to join, or it was evicted. If it
+may have voted in its last quorum all the same, it reports `has_dropped` (P1). A joiner that has
+stepped aside is *away*: it is not let in until its script begins another iteration (P5).
 
 Each replica group has one such machine, in its leader (rank 0). Two threads share it under one
 lock, and every call is one critical section:
@@ -439,6 +441,7 @@ class Replica(ReplicaState):
         out += self._leave_quorum()
         self.member = MemberId(self.config.replica_id, message.incarnation)
         self._drop_state()
+        # The new incarnation has been in no quorum, so it has voted in none.
         self.has_dropped = False
         self.waiting_for = f"an invitation to rejoin ({message.detail})"
         return out + self._send(self.hello())
@@ -447,7 +450,8 @@ class Replica(ReplicaState):
         """Handle a refusal by a lighthouse that does not know this member's state or quorum.
 
         The member keeps its state and goes on as far as possible, until the next Hello asks again.
-        A first refusal only asks for this member's quorum, so the user is warned only of a second.
+        That Hello also lists the member's quorum, which may be all that the lighthouse lacks. So
+        the user is warned only when the same refusal comes twice.
         """
         out: list[Effect] = [_log_refusal(message)]
         if self._stranger_because == message.detail:
@@ -604,8 +608,8 @@ class Replica(ReplicaState):
         self.units = self.plan.units
         self.partial = dict.fromkeys(self.plan.partial, Standing.ENTERED)
         if self.is_partial and self._is_below_minimum(self.quorum):
-            # No step can commit without this member, so the others lose nothing if they pause while
-            # it takes over the whole state.
+            # Too few whole members are left to commit a step. So this one steps aside, and joins
+            # again without running along (P1). LATE is the setback that never keeps a group out.
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
             return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
@@ -676,6 +680,7 @@ class Replica(ReplicaState):
         return ballot.standing if self.is_partial else Standing.WHOLE
 
     def _may_vote(self) -> bool:
+        # *In doubt*: it has reported a failure, and the lighthouse has not decided yet.
         is_interrupted = self.is_frozen or self.is_in_doubt
         return self.is_settled and self.phase is Phase.RUNNING and not is_interrupted
 

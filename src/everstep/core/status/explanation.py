@@ -13,7 +13,7 @@ INCIDENTS_SHOWN_MAX = 3
 # A cause of lost time is shown if it took at least this part of the job's time.
 LOST_SHOWN_MIN = 0.001
 
-# This is the `summary` of one of the `jobs` in /api/v1/status, or one of its `groups`.
+# A job's `summary` in /api/v1/status, or a row of that summary, such as one of its `groups`.
 Summary = Mapping[str, Any]
 
 
@@ -103,7 +103,7 @@ def of_group(summary: Summary, group: Summary, lighthouse_options: str) -> str:
     if group["why"] or log:
         lines.append(f"why:  {group['why']}{log}")
     if group["next"]:
-        # The text is split wherever a command in it needs `lighthouse_options`.
+        # The advice comes in pieces, cut where a command needs `lighthouse_options` (advice.py).
         pieces = group.get("next_around_lighthouse") or [group["next"]]
         lines.append(f"next: {lighthouse_options.join(pieces)}")
     if group["is_well"] and group["failure"]:

@@ -59,7 +59,8 @@ class Ownership:
         self.fallback_subfolder = f"job-{history}"
         self._storage = storage
         self._is_first_rank = is_first_rank
-        self._has_owned = False
+        # This history has claimed the folder. It stays True even if the claim's file is deleted.
+        self._has_claimed = False
         self._is_displaced = False
         # The subfolders that need no warning: they existed at the start, or were already logged.
         self._known_subfolders: set[str] = set()
@@ -74,7 +75,7 @@ class Ownership:
         number = claims[-1].number + 1 if claims else 1
         new_claim = _Claim(number, self.history, int(time.time()))
         self._storage.write(new_claim.name, lambda _: None)
-        self._has_owned = True
+        self._has_claimed = True
         if claims and not is_resumed:
             log.warning(
                 "another job, or an earlier start of this one, has written to %s (since %s). "
@@ -92,7 +93,9 @@ class Ownership:
         names = self._storage.list()
         claims = _claims_among(names)
         owner = claims[-1] if claims else None
-        has_claimed = self._has_owned or any(other.history == self.history for other in claims)
+        # Another rank or group of this history may have written the claim.
+        is_claim_listed = any(other.history == self.history for other in claims)
+        has_claimed = self._has_claimed or is_claim_listed
         is_taken = has_claimed and owner is not None and owner.history != self.history
         if is_taken or self.fallback_subfolder in names:
             self._is_displaced = True
@@ -102,7 +105,7 @@ class Ownership:
             # The claim failed at the start, somebody has emptied the folder, or the group that
             # began the history uses a different folder.
             self.claim()
-        self._has_owned |= has_claimed
+        self._has_claimed |= is_claim_listed
         self._warn_of_new_subfolders(subfolders_among(names))
         return ""
 

@@ -48,16 +48,18 @@ def resume(
     candidates = _candidates(storage, expected_step) if rank == 0 else iter(())
     damaged: list[str] = []
     while True:
+        # Each exchange needs a name of its own, so the names count the tries so far.
+        tries = len(damaged)
         # Rank 0 proposes one step after another, and every rank adopts its proposal.
         proposal = str(next(candidates, "")).encode()
-        leader_proposal = all_gather(f"step {len(damaged)}", proposal)[0]
+        leader_proposal = all_gather(f"step {tries}", proposal)[0]
         if not leader_proposal:
             break
         step = int(leader_proposal)
         checkpoint = Checkpoint.at(storage, "", step)
         state, own_damage = _load(checkpoint, rank, script_state)
         # All ranks adopt the first error that any rank reports, so they all decide alike.
-        damage = next(filter(None, all_gather(f"damage {len(damaged)}", own_damage)), b"")
+        damage = next(filter(None, all_gather(f"damage {tries}", own_damage)), b"")
         if not damage:
             if rank == 0:
                 # An earlier job may have marked the checkpoint as damaged, before it was repaired.
