@@ -97,8 +97,9 @@ class Arrival:
         self._regions: list[torch.Tensor] = []
         # Memoryviews of `_regions`, or None if any region is on the GPU.
         self._memory: list[memoryview] | None = []
-        # These are on the host, by chunk. They are used only while `_memory` is None.
+        # While `_memory` is None, a chunk's bytes pass through these buffers in host memory.
         self._staging_buffers: dict[int, list[torch.Tensor]] = {}
+        # These chunks have bytes in `_regions` already, which `chunk` must copy into its buffers.
         self._written_chunks: set[int] = set()
         # For each of the peer's regions, this has our own region with the same layout, or None.
         self._local_regions: list[torch.Tensor | None] = []
@@ -186,7 +187,8 @@ class Arrival:
         parts = self._parts(index)
         local_parts = self._local_parts(index, self.chunks.size(index))
         self._staging_buffers.pop(index, None)
-        # Nothing is copied if the part is our own memory already, or if `local_parts` is None.
+        # Nothing is copied if the part is our own memory already, or if `local_parts` is None,
+        # which it never is for a chunk that has passed `may_have`.
         for part, local in zip(parts, local_parts or parts, strict=True):
             if part.data_ptr() != local.data_ptr():
                 part.copy_(local)

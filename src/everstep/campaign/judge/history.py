@@ -84,7 +84,7 @@ def history_of(steps: list[Step]) -> History:
 
 
 def _group_into_commits(steps: list[Step]) -> tuple[list[Commit], dict[int, Step]]:
-    """Group the steps into commits. Also return each step's predecessor in its process, by id."""
+    """Group the steps into commits. Also map `id(step)` to the previous step of its process."""
     commits: list[Commit] = []
     newest_by_weights: dict[str, Commit] = {}
     last_of_process: dict[tuple[str, int], Step] = {}
@@ -124,6 +124,7 @@ def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
         # What this commit's workers did last.
         previous_steps = [previous[id(step)] for step in commit.steps if id(step) in previous]
         previous_commits = [commit_by_weights[step.after] for step in previous_steps if step.counts]
+        # This is also true if there is no previous step, because all workers have just started.
         commit.is_resumed = all(step.after != first.before for step in previous_steps)
         if first.before in commit_by_weights:
             commit.parent = commit_by_weights[first.before]
@@ -164,7 +165,7 @@ def batches_of(line: list[Commit], records: Records) -> list[list[list[int]]]:
     """Return the batches that each of these commits has trained on.
 
     A worker may die after its gradients have reached the others. Its batch then counts, although it
-    has written down no step. That is the last batch which it drew for these weights.
+    has written down no step. The last batch that it drew for these weights is taken as its batch.
     """
     drawn_by_weights: dict[str, list[Batch]] = {}
     for batch in records.batches:

@@ -82,12 +82,12 @@ class KeepState(msgspec.Struct, frozen=True):
 
 Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
 
-# When the last group is drained, it waits this many times its `drain_grace_s` for another group to
-# take over the state, because that group has to start first.
-SUCCESSOR_GRACES = 3
+# When the last group is drained, it waits for another group to take over the state. The wait is its
+# `drain_grace_s` times this factor, because the other group has to start first.
+SUCCESSOR_WAIT_FACTOR = 3
 # A *reader* is a group that fetches a member's state before it joins. It repeats its AskDonor
-# within this time. If the last member is leaving, the answer makes the reader join at once, so that
-# member waits this long for the reader's Hello.
+# within this time. If the last member is leaving, the answer makes the reader join at once. The
+# leaver therefore waits this long for the reader's Hello.
 READER_TIMEOUT_S = 3.0
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
 
@@ -187,7 +187,7 @@ class LighthouseMachine:
                 out += self._reconfigurer.try_grant(now)
         propose_at = self._reconfigurer.next_deadline()
         is_proposal_due = propose_at is not None and now >= propose_at
-        # A group that other members could not reach must pause before it joins again.
+        # A group that other members could not reach may join again when its pause has ended.
         if self._state.paths.end_pauses(now) or is_proposal_due:
             out += self._reconfigurer.propose(now)
         out += self._end_if_all_left(now)
@@ -285,8 +285,8 @@ class LighthouseMachine:
         if has_become_ready and peer.member in self._joiners:
             out += self._reconfigurer.propose(now)
         # The step of a member that is recovering says nothing about the job's pace.
-        has_state = beat.activity is not Activity.RECOVERING and not beat.is_partial
-        if has_state and state.current is not None and state.is_current(peer.member):
+        shows_pace = beat.activity is not Activity.RECOVERING and not beat.is_partial
+        if shows_pace and state.current is not None and state.is_current(peer.member):
             if self._pace.history != state.history:
                 self._pace = Pace(state.history)
             self._pace.heard(beat, now, groups=len(state.current.members))
@@ -401,7 +401,8 @@ class LighthouseMachine:
         event = of_member(
             EventKind.REPLICAS_DIFFER, member, quorum=state.current, evidence=message.detail
         )
-        if not message.is_odd or state.round is not None:
+        sender_deviates = message.is_odd
+        if not sender_deviates or state.round is not None:
             return [event]
         return [
             event,
@@ -428,7 +429,7 @@ class LighthouseMachine:
             else:
                 peer = None if request.is_stop else self._roster.of(member)
                 grace_s = peer.hello.drain_grace_s if peer else 0.0
-                out += self._drain(member, now, SUCCESSOR_GRACES * grace_s)
+                out += self._drain(member, now, SUCCESSOR_WAIT_FACTOR * grace_s)
         return out
 
     def _wait_for_reader_s(self, member: MemberId, now: float) -> float:
@@ -446,8 +447,11 @@ class LighthouseMachine:
             # A waiting joiner leaves by itself. One that is just entering the quorum asks again.
             return []
         if member in state.leaving:
-            is_waiting = self._reconfigurer.successor_deadline is not None
-            if successor_wait_s or not (is_waiting or self._reconfigurer.is_stopped):
+            # It was asked before. A request that allows a wait changes nothing.
+            if successor_wait_s:
+                return []
+            awaits_successor = self._reconfigurer.successor_deadline is not None
+            if not awaits_successor and not self._reconfigurer.is_stopped:
                 return []
             # The job is being stopped, or the node is being preempted: there is no time to wait.
             self._reconfigurer.successor_deadline = None
@@ -515,7 +519,9 @@ class LighthouseMachine:
             # The last members have all left at one step boundary.
             return True
         reports = state.round.reports if state.round is not None else ()
-        if len(state.departed) + len(state.suspects) + len(reports) < len(state.current.members):
+        # A member may be counted more than once here, so this is only an upper bound.
+        gone_at_most = len(state.departed) + len(state.suspects) + len(reports)
+        if gone_at_most < len(state.current.members):
             # Fast path: nearly every message gets here, so it must not iterate over the members.
             return False
         # The job ends only if at least one member held the state when it said Goodbye.
@@ -532,7 +538,8 @@ class LighthouseMachine:
 
     def _has_finished(self, member: MemberId) -> bool:
         """Return whether the member's script has reached the end of the training."""
-        return self._state.departed.get(member, False) and member not in self._state.leaving
+        has_left_with_state = self._state.departed.get(member, False)
+        return has_left_with_state and member not in self._state.leaving
 
     def _lacks_state(self, member: MemberId) -> bool:
         """Return whether the member has answered the open round without state.
@@ -569,6 +576,7 @@ class LighthouseMachine:
         for member in waiting:
             self._joiners.pop(member, None)
         ended_history = state.history
+        # The state of every quorum that this history has issued is obsolete now.
         state.mark_obsolete(state.issued)
         out += self._founding.forget_history(keep=tuple(self._joiners))
         # `forget_history` has reset these two fields, but the journal must say which history ended.

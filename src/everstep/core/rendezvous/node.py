@@ -95,6 +95,8 @@ class NodeMachine:
             maxlen=ENDED_KEPT_MAX
         )
         self._excluded: tuple[ExcludedNode, ...] = ()
+
+        # These reports wait for the next NodeWelcome, and are then sent once.
         self._unsent: collections.deque[FromNode] = collections.deque(maxlen=REPORTS_KEPT_MAX)
 
     # ---- the link

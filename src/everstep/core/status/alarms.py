@@ -227,12 +227,14 @@ class Alarms:
         when = f"in the last {exact_span(min(wall_s, HOUR_S))}"
         if first.training_s is not None and last.training_s is not None:
             goodput = max(0.0, last.training_s - first.training_s) / wall_s
-            # Members count a group as missing only if the number of groups was announced.
+            # `training_s` leaves out the share of missing groups only if the number of groups was
+            # announced. So cap the goodput at the mean share of the groups that trained.
             goodput = min(goodput, statistics.fmean(sample.group_share for sample in self._samples))
             if goodput < ask.goodput_min:
                 return f"the goodput was {100 * goodput:.0f} % {when}"
         if usual := summary["usual_steps_per_s"]:
             share = (last.steps - first.steps) / wall_s / usual
+            # A user who accepts a goodput below SPEED_SHARE_MIN accepts an equally low speed.
             if share <= min(SPEED_SHARE_MIN, ask.goodput_min):
                 return f"the job made {100 * share:.0f} % of its usual speed {when}"
         return ""
@@ -262,7 +264,8 @@ def _resumed_title(step: int | None) -> str:
 def _turn(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
     """Return the asker's index among the askers that are likely to outlive the lighthouse.
 
-    Voters come last, so that somebody has turn 0 even if no voter survives.
+    Voters come last, because they do not wait for their turn. That leaves turn 0 to another asker,
+    which reports the outage even if no voter survives.
     """
     askers = receiver.askers
     for asker, last in list(askers.items()):

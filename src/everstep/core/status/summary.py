@@ -75,6 +75,7 @@ def summary(
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
     state, why = _job_state(job, records, training)
     pace = dict(_pace_of(job))
+    # The pace's "history" is the points of a graph, which `history()` returns separately.
     del pace["history"]
     job_time = JobTime(**pace.pop("time"))
     # The time since the last step counts as lost only while the job stands still.
@@ -260,6 +261,7 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
         doing = member["section"] or member["activity"]
     report = _agent_report(job, record.name)
     step = report.get("step") or record.step
+    next_advice = _how_to_start(record, job_id, job) or (_what_next(record, member, job),)
     return {
         "name": record.name,
         "state": record.state.value,
@@ -280,7 +282,7 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
         "can_restart": bool(report.get("can_restart")),
         "is_given_up": record.state is GroupState.FAILED and report.get("exit_code") is not None,
         "why": _why(record, job),
-        **as_entries(_how_to_start(record, job_id, job) or (_what_next(record, member, job),)),
+        **as_entries(next_advice),
         "turns": [
             [round(at, 1), state.value] for at, state in list(record.timeline)[-TIMELINE_MAX:]
         ],
@@ -322,8 +324,8 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     report = _agent_report(job, record.name)
     if record.state is not GroupState.FAILED:
         return None
-    has_agent_reported = bool(record.agent_action)
-    if not has_agent_reported:
+    has_agent_decided = bool(record.agent_action)
+    if not has_agent_decided:
         if not report or _has_agent(record, job):
             return None
         gone = "no `everstep run` looks after it: if nothing else starts it again, run this"
