@@ -307,7 +307,8 @@ class Wires:
 
 
 def _name_of_connection(membership: Membership, caller: int, called: int, round_: int) -> bytes:
-    return f"{membership.keys}{caller} to {called} round {round_}".encode()
+    quorum_prefix = membership.keys
+    return f"{quorum_prefix}{caller} to {called} round {round_}".encode()
 
 
 def _set_blocking_with_timeout(sock: socket.socket, timeout_s: float) -> None:

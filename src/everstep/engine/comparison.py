@@ -198,11 +198,12 @@ class Comparison:
         """
         layout = self._parameters.look_again()
         # For weights on a device, the vote has carried the digest of the previous step.
-        compared = step if layout.is_on_host else step - 1
-        # The step at which the differing part was last compared. This member may have joined since.
-        compared_before = compared - layout.parts
-        has_seen_it = self._first_step is not None and compared_before >= self._first_step
-        steps = [self._first_step, compared_before if has_seen_it else None, self._levelled_at]
+        digest_step = step if layout.is_on_host else step - 1
+        # The same part was last compared at this step, unless this member has joined since.
+        earlier_step = digest_step - layout.parts
+        was_comparing = self._first_step is not None and self._first_step <= earlier_step
+        last_compared_step = earlier_step if was_comparing else None
+        steps = [self._first_step, last_compared_step, self._levelled_at]
         # The shift makes the unsigned 64-bit digest fit into an int64.
         own = [layout.digest >> 1, *(_NO_STEP if at is None else at for at in steps)]
         gathered = group.allgather(torch.tensor(own, device="cpu"))
@@ -224,8 +225,8 @@ class Comparison:
         count = len(layout.watched)
         digests = [Digest(layout.whole(index), seed=0).value() for index in range(count)]
         # The leading zero keeps the tensor from being empty.
-        values = group.allgather(torch.tensor([0, *digests], device="cpu"))[:, 1:].tolist()
-        differing = _differing_columns(values)
+        digest_rows = group.allgather(torch.tensor([0, *digests], device="cpu"))[:, 1:].tolist()
+        differing = _differing_columns(digest_rows)
         self._pending_digests.clear()
         if not differing:
             if self._levelled_at is not None:
@@ -236,12 +237,12 @@ class Comparison:
             return Finding(Verdict.EQUAL)
 
         # The message should name a parameter from the part whose digests differed, if there is one.
-        suspects = layout.indices(compared % layout.parts)
+        suspects = layout.indices(digest_step % layout.parts)
         differing.sort(key=lambda index: index not in suspects)
         for watched in (layout.watched[index] for index in differing):
             if not differs_by_rounding(group, watched.parameter, step - equal_at):
                 what = f"{watched.name} differs, {when}"
-                return _real_difference(list(map(tuple, values)), names, what)
+                return _real_difference(list(map(tuple, digest_rows)), names, what)
         name = layout.watched[differing[0]].name
         text = _ROUNDING.format(name, when, names[0]) if self._levelled_at is None else ""
         self._levelled_at = step

@@ -1,11 +1,12 @@
 """Warns of a loop that counts its steps by itself, such as `for step in range(1000)`.
 
-Such a count begins anew when the process restarts. A restarted group stops when the older groups
+Such a count starts over when the process restarts. A restarted group stops when the older groups
 finish. But if no older group is left, the restarted group trains too many steps.
 
 Only the script's source shows such a loop, so this module reads the call stack and the source.
-Finding the loop has just two effects: a warning is logged, and the older groups get more time for
-their final save. If the source cannot be read, nothing happens.
+If the source cannot be read, nothing happens. Finding the loop has just two effects. A warning is
+logged. And while this group waits for the older ones, they get more time before they count as
+stuck: they may be at their final save, with this group in a step past the job's end.
 """
 
 import ast

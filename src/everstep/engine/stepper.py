@@ -83,8 +83,9 @@ class StepResult:
     # The vote has let joiners in, who wait for the beginning of the next step.
     lets_in: bool = dataclasses.field(default=False, repr=False, compare=False)
     # The number of groups in the step's first reduction, or 0 if that was a reduction of gradients.
+    # If it exceeds `participants`, a group was lost after that reduction (advice.py warns of it).
     first_reduction_groups: int = dataclasses.field(default=0, repr=False, compare=False)
-    # These groups have run along in the step.
+    # The step's partial members: the groups that have run along in it.
     listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
 
     def __bool__(self) -> bool:
@@ -205,6 +206,7 @@ class Stepper:
             self._prepare_to_join()
         if not self.postpones_checkpoint:
             self.recovery.save_if_due()
+        # The machine asks for Reduce only once this rank is settled.
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_begun)
         self._begun = self._presence.begin_attempt()
         self.along.step_begun(self._begun)
@@ -355,9 +357,9 @@ class Stepper:
         move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
         self._timekeeper.book(move)
         # _HandOver and Apply come first even after a failure: all ranks of the group must do them.
-        given = self._units_to_hand_over()
-        if given > self._journal.given:
-            return _HandOver(given)
+        units_due = self._units_to_hand_over()
+        if units_due > self._journal.given:
+            return _HandOver(units_due)
         if isinstance(move, Apply):
             return move
         if self._is_decided() or is_reached(move):
@@ -424,19 +426,19 @@ class Stepper:
         In that case this raises StepInterrupted, to force a new process group. Some members may
         have begun their operation, and nothing else gets them out of it.
 
-        While a group runs along, two more conditions must hold, since otherwise stopping would not
-        help that group to join. This is not its first difference, which a warm-up may have caused.
-        And all scripts have made the same number of reductions of their own.
+        While a group runs along, they are stopped only if that helps the group to join:
+        - its operations have differed before (a first difference may come from a warm-up), and
+        - all scripts have made the same number of reductions of their own.
         """
         is_needed = int(not self._journal.awaits_optional)
-        is_repeated = int(not self.along.is_partial or self.along.has_differed)
-        numbers = [is_needed, is_repeated, *extremes(self._attempt.own_reductions)]
+        is_first_difference = self.along.is_partial and not self.along.has_differed
+        numbers = [is_needed, int(not is_first_difference), *extremes(self._attempt.own_reductions)]
         # `least` returns each number's minimum over all members, so a flag stays 1 only if all set
         # it. `extremes` is a number and its negation, from whose minima `are_equal` sees whether
         # all members had the same number.
         least = self._presence.group.least("which operations are needed", numbers)
-        are_all_needed, is_repeated_for_all, *own_reductions = least
-        helps_joiners = is_repeated_for_all and are_equal(*own_reductions)
+        are_all_needed, have_joiners_differed_before, *own_reductions = least
+        helps_joiners = have_joiners_differed_before and are_equal(*own_reductions)
         if are_all_needed or (self.along.has_partial_members(quorum) and not helps_joiners):
             return
         self.makes_optional = False
@@ -495,8 +497,8 @@ class Stepper:
         self._journal.wait_next()
         self._presence.feed(UnitReduced(quorum.id, self._journal.given))
         with self._presence.changed:
-            given = self._units_to_hand_over()
-        self._journal.hand_over(given)
+            units_due = self._units_to_hand_over()
+        self._journal.hand_over(units_due)
 
     def _vote(self, quorum: Quorum, must_be_no: bool) -> None:
         """Hand in this rank's ballot. If that completes this group's vote, start its allreduce."""
@@ -544,8 +546,9 @@ class Stepper:
         if finding.text:
             self._presence.log.warning("%s", finding.text)
         has_no_majority = finding.verdict is Verdict.NO_MAJORITY
+        levels_without_majority = self._comparison.levels
         difference = Difference.NONE
-        if finding.verdict is Verdict.ROUNDING or (has_no_majority and self._comparison.levels):
+        if finding.verdict is Verdict.ROUNDING or (has_no_majority and levels_without_majority):
             # All members take over the weights of the first one.
             self._comparison.level(group)
         elif has_no_majority:
@@ -574,8 +577,9 @@ class Stepper:
         """Return this rank's vote, with a record of how the rank has computed the step."""
         first_unit = self._journal.needed_units[0]
         contributions = self.contributions
-        digest = self._journal.made_by()
         assert first_unit.issued_in is not None
+        # The digest covers the quorum in which each unit was reduced, and who contributed what.
+        digest = self._journal.made_by()
         for header in self._attempt.headers:
             digest = header.digest(digest)
         return Ballot(

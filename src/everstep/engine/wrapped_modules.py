@@ -79,6 +79,7 @@ class WrappedModules:
             reducer.flush()
 
     def step_decided(self, *, keeps_buffers: bool) -> None:
+        # An update that the script has skipped keeps its buffers too, so it is passed as committed.
         for reducer in self._reducers.values():
             reducer.step_decided(keeps_buffers)
 

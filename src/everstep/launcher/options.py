@@ -50,6 +50,7 @@ class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
     """
 
     def __init__(self, given: Mapping[str, RawOption]) -> None:
+        # `_given` has only the current options. `_origins` also has the script and its arguments.
         self._given = {name: raw for name, raw in given.items() if name in BY_NAME}
         self._origins = {name: raw.origin for name, raw in given.items()}
         for option in OPTIONS:
@@ -124,8 +125,8 @@ def read(
     given = in_files | in_line_or_environment
     if "ft_cfg_path" in given:
         path = spelling.PATH.parse(given["ft_cfg_path"].value, "--ft-cfg-path")
-        may_lack = given.get("ignore_missing_fault_tol_cfg", RawOption("0", "default")).value
-        may_lack_section = spelling.FLAG.parse(may_lack, "--ignore-missing-fault-tol-cfg")
+        raw_flag = given.get("ignore_missing_fault_tol_cfg", RawOption("0", "default")).value
+        may_lack_section = spelling.FLAG.parse(raw_flag, "--ignore-missing-fault-tol-cfg")
         in_files |= _with_origin(option_files.ft_file(path, may_lack_section), path)
     options = ParsedOptions(with_current_names(in_files | in_line_or_environment))
     _check_that_nodes_can_meet(options, environ)

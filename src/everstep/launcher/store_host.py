@@ -139,8 +139,9 @@ class StoreHost:
 
     def listen(self, group: str, host: str, port: int) -> socket.socket:
         """Return a listening socket for the group's store. Raises ConfigError if binding fails."""
-        # In most cases this binds all interfaces, for two reasons. A machine may resolve its own
-        # name to a loopback address. And its public address may be on none of its interfaces.
+        # A loopback host is bound as given, and so is an IP address without a fixed port. Otherwise
+        # all interfaces are bound: a machine may resolve its own name to a loopback address, and
+        # its public address may be on none of its interfaces.
         is_ip_address = ":" in host or host.replace(".", "").isdigit()
         binds_as_given = is_loopback(host) or (is_ip_address and port == ANY_PORT)
         bind = host if binds_as_given else ALL_INTERFACES

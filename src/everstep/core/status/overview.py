@@ -62,8 +62,8 @@ class RecoveryBook:
     def gone(self, member: MemberId, why: str) -> list[Effect]:
         """Mark the member's recovery as cut short if it is under way, since no report will follow.
 
-        A member without state leaves its quorum when its link closes, so that ends its recovery
-        too.
+        The lighthouse also calls this when the member's link closes. A member without state then
+        leaves its quorum, which ends its recovery.
         """
         report = self._reports.get(member)
         if report is None or report.outcome is not RecoveryOutcome.FETCHING:
@@ -161,6 +161,7 @@ def _row(peer: Peer, peer_state: str, now: float) -> dict[str, object]:
         # The script's loop will end after this step. It is 0 if that is not known.
         "last_step": beat.last_step,
         "releases": list(peer.hello.releases),
+        # Why the lighthouse keeps the group out, or why the group has stopped trying to join.
         "kept_out_for": peer.kept_out_for or beat.stays_out_for,
         "runs_along": beat.is_partial,
         "spent_ms": msgspec.structs.asdict(beat.spent),

@@ -21,8 +21,9 @@ from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-
 
 from everstep.errors import ConfigError
 
-# The maximum number of tries of one call. Each pause is twice as long as the one before.
+# The maximum number of tries of one call.
 TRIES_MAX = 8
+# The default for the sum of the pauses between those tries. Each is twice as long as the last.
 RETRY_S = 4.0
 # The maximum number of entries in a folder on S3. Listing takes one request per 1,000 entries, and
 # the folder is listed for each checkpoint.
