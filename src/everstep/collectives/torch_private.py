@@ -35,8 +35,8 @@ from everstep.errors import ConfigError
 
 P = ParamSpec("P")
 T = TypeVar("T")
-# `_await_server` doubles the interval after each try, up to the maximum.
 _POLL_INTERVAL_S = 0.001
+# `_await_server` doubles the interval after each try, up to this maximum.
 _POLL_INTERVAL_MAX_S = 0.5
 
 # torch's own `load_state_dict` is quick enough while no module has more children than this.
@@ -326,7 +326,8 @@ def make_default_group(group: torch.distributed.ProcessGroup) -> Callable[[], No
     before = world.default_pg
     # `destroy_process_group`, `get_backend` and the profiler look the default group up in these.
     tables: list[Any] = [world.pg_map, world.pg_names, world.pg_backend_config]
-    entries = [("everstep", _c10d.HashStore()), group.group_name, "everstep"]
+    backend = "everstep"
+    entries = [(backend, _c10d.HashStore()), group.group_name, backend]
     for table, entry in zip(tables, entries, strict=True):
         table[group] = entry
     world.default_pg = group
@@ -450,8 +451,9 @@ def number_process_groups(first: int) -> None:
 
 def abort_nccl_groups() -> None:
     """End all operations of the script's NCCL groups without a result. Any thread may call this."""
-    for group, (backends, _) in tuple(torch.distributed.distributed_c10d._world.pg_map.items()):
-        if "nccl" in backends:
+    for group, (backend, _) in tuple(torch.distributed.distributed_c10d._world.pg_map.items()):
+        # `backend` is a text such as "nccl" or "cpu:gloo,cuda:nccl".
+        if "nccl" in backend:
             group._get_backend(torch.device("cuda")).abort()
 
 

@@ -101,8 +101,8 @@ class UnevenPasses:
         # Whether passes are announced. All members agree on this, since it changes only when a step
         # commits, and joiners take it over with the state.
         self.are_announced = False
-        # These describe the members of the history's first step: how many they were, and their
-        # highest incarnation. Joiners take them over. The list is empty before that step.
+        # Two numbers: how many members the history's first step had, and their highest incarnation.
+        # Joiners take them over. The list is empty before that step.
         self.first_members: list[int] = []
         self._step = _Step()
 
@@ -141,6 +141,7 @@ class UnevenPasses:
         own_passes = step.own_passes if holds_state else -1
         while True:
             numbers = self._announcement(own_passes)
+            # This overwrites `numbers` with the maxima over all members.
             self._announce(numbers, waits=True)
             if not numbers[_MODULE]:
                 break

@@ -141,6 +141,7 @@ class Door:
             destination = self._destination
             if isinstance(destination, Here):
                 protocol = destination.serve()
+                # `Connection` is the lighthouse's HTTP protocol (listener.py).
                 if isinstance(protocol, Connection):
                     protocol.is_relayed = connection.is_relayed
                 connection.pass_to(protocol)
@@ -159,8 +160,8 @@ class Door:
             )
         )
         try:
-            ends: list[asyncio.Future[Any]] = [connecting, changed]
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            futures: list[asyncio.Future[Any]] = [connecting, changed]
+            await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
             is_connected = connecting.done() and connecting.exception() is None
             if is_connected and not changed.done() and not upstream.transport.is_closing():
                 self._relays[upstream] = leader

@@ -49,7 +49,8 @@ class SectionHandle:
         # duration. The agent derives its hang timeouts from these two numbers.
         self.track = Track(beats.publisher(row_start + page.R_COUNT, row_start + page.R_FLAGS))
         self._times_closed = 0
-        # For speed, a duration is noted only if it exceeds the threshold, or a refresh is due.
+        # For speed, the Track is told of a duration only if it exceeds `_threshold_ns`, or ends
+        # after the time `_refresh_at` (in ns). `Track.note` returns the next values of both.
         self._threshold_ns = NO_THRESHOLD
         self._refresh_at = 0
 

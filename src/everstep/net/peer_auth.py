@@ -243,15 +243,15 @@ class Gate:
             data = connection.sock.recv(_LENGTH.size + HELLO_BYTES_MAX - len(connection.received))
             connection.received += data
             about = self._answer_hello(connection)
-            if data and about is None:
-                # The hello is incomplete. Empty `data` is the end of the stream, handled below.
-                return None
         except BlockingIOError:
             return None
-        except OSError:
-            about = None
-        if about is None:
+        except OSError:  # also NotProven
             self._drop(connection)
+            return None
+        if about is None:
+            # The hello is incomplete. If the stream has ended, the rest will never come.
+            if not data:
+                self._drop(connection)
             return None
         del self._pending[connection.sock.fileno()]
         self._epoll.unregister(connection.sock)
@@ -338,9 +338,9 @@ class Call:
         except (ConnectionResetError, BrokenPipeError):
             if self._tries >= TRIES_MAX:
                 raise
-        self.sock.close()
-        self._reconnect_at = time.monotonic() + BACKOFF_STEP_S * (self._tries - 1)
-        return False
+            self.sock.close()
+            self._reconnect_at = time.monotonic() + BACKOFF_STEP_S * (self._tries - 1)
+            return False
 
     def _connect(self) -> None:
         self._tries += 1

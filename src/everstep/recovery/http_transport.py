@@ -1,8 +1,8 @@
 """The default transport for live state, over HTTP. This file is the donor's side.
 
 A *donor* is a member that sends the state to a *joiner*, a replica group that enters the running
-job. It sends a manifest of the state's structure, the tensors' bytes in chunks, and a digest of
-each chunk. A joiner fetches from all donors at once (http_fetch.py), with these requests:
+job. It sends a manifest of the state's structure, the tensors' bytes in chunks, and each chunk's
+*digest* (its xxh3_64). A joiner fetches from all donors at once (http_fetch.py):
 
     GET /manifest                     200 an xxh3_64, the snapshot's id, and the manifest
                                       404 nothing is offered yet
@@ -11,7 +11,7 @@ each chunk. A joiner fetches from all donors at once (http_fetch.py), with these
                                       410 (for both) the snapshot has been withdrawn
 
 Before the first request both ends prove that they know the job token (net/peer_auth.py), and the
-joiner names the key of the one transfer that it may read. After that, checksums (xxh3_64) protect
+joiner names the key of the one transfer that it may read. After that, the digests protect
 the data against corruption, but not against an attacker on the path. That would need TLS.
 
 Each joiner is served by a thread of its own, which mostly waits in the kernel. So a slow or dead
@@ -291,12 +291,13 @@ class _RequestHandler(BaseHTTPRequestHandler):
         payload_bytes = snapshot.chunks.size(chunks.start, chunks.stop)
         self._send_header_lines(HTTPStatus.OK, payload_bytes + len(chunks) * DIGEST_BYTES)
         for index in chunks:
-            pieces = snapshot.chunk(index)
-            if len(pieces) != 1:
-                pieces = [memoryview(b"".join(pieces))]
+            views = snapshot.chunk(index)
+            # A chunk may span several tensors. Unless joined, each would take a write of its own.
+            if len(views) != 1:
+                views = [memoryview(b"".join(views))]
             computed = xxhash.xxh3_64()
             # Each block is sent while it is still in the processor's cache from hashing.
-            for block in blocks_of(pieces):
+            for block in blocks_of(views):
                 computed.update(block)
                 self.wfile.write(block)
             self._send_unless_revoked(snapshot, computed.digest())

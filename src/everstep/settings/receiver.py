@@ -60,8 +60,8 @@ def _command(text: str) -> str:
     """
     trimmed = spelling.trimmed(text)
     unquoted = spelling.unquoted(text)
-    # If the text has no quotes, `quote` is some other character. That does no harm, since `trimmed`
-    # and `unquoted` are then the same.
+    if unquoted == trimmed:
+        return trimmed
     quote = trimmed[0]
     has_one_pair_of_quotes = trimmed.count(quote) == 2
     begins_with_path = "/" in unquoted.partition(" ")[0]

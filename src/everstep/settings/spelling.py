@@ -34,6 +34,7 @@ FLAG_WORDS = {"true": True, "yes": True, "on": True, "false": False, "no": False
 # This word turns a feature off, when it is given in place of a health check or a `--notify` target.
 OFF = "off"
 SHOWN_CHARS_MAX = 200
+_TIME_CHARS_MAX = 200
 
 # Maps the length of each unit of time, in seconds, to the unit's names.
 UNITS = {
@@ -211,7 +212,7 @@ def _with_units(text: str) -> float:
     """Add up parts such as `1h`, `30 min` and a last bare number. Larger units come first."""
     part = re.compile(r"([\d.,]+)\s*([a-z]*)\s*")
     # The text is invalid if anything is left after all its parts are removed.
-    if len(text) > SHOWN_CHARS_MAX or part.sub("", text):
+    if len(text) > _TIME_CHARS_MAX or part.sub("", text):
         raise ValueError(text)
     seconds_by_unit = {unit: size for size, units in UNITS.items() for unit in units}
     total = 0.0
@@ -248,11 +249,13 @@ def items(text: str) -> tuple[str, ...]:
 
 def pairs(text: str, separator: str) -> dict[str, str]:
     """Read `NAME=VALUE,NAME=VALUE`, with `separator` in place of `=`. Names must be unique."""
-    # The comma in `timeout=0,5` is a decimal comma, since no NAME=VALUE pair follows it.
-    parts = re.split(r"(?<!\d),|,(?!\d+ ?[a-z]*\s*(?:,|$))", unquoted(text))
+    # Split at every comma but a decimal one, as in `timeout=0,5s`. That has a digit before it, and
+    # only digits and perhaps a unit after it, up to the next comma or the end.
+    decimals_and_unit = r"\d+ ?[a-z]*\s*(?:,|$)"
+    parts = re.split(rf"(?<!\d),|,(?!{decimals_and_unit})", unquoted(text))
     found: dict[str, str] = {}
     for part in filter(str.strip, parts):
-        # A value may contain an equals sign, and a name may contain a colon.
+        # Split at the first "=", since a value may have one, or at the last ":", since a name may.
         pair_name, has_separator, value = (
             part.partition(separator) if separator == "=" else part.rpartition(separator)
         )

@@ -6,8 +6,8 @@ There are three ways to seek to that batch. The first that the shard's loader su
 2. For a DataLoader over a map-style dataset, load only the remaining indices.
 3. Read from the beginning, and drop the batches that were already trained on (*committed*).
 
-The ranks of a group take the loader's batches in turn. A *round* is one batch for each rank, and
-every count of batches in this file is a count of rounds.
+The ranks of a group take the loader's batches in turn. A *round* is one batch for each rank. So
+counts such as `start_batch`, `committed` and `LoaderState.batches` are counts of rounds.
 """
 
 import itertools
@@ -87,12 +87,12 @@ class OpenShard:
         loader_state, digest_of_next = unpack(state.content)
         self._loader.load_state_dict(loader_state)
         batches = iter(self._loader)
-        first = list(itertools.islice(batches, self._ranks))
-        if _digest(first) != digest_of_next:
+        first_round = list(itertools.islice(batches, self._ranks))
+        if _digest(first_round) != digest_of_next:
             return False
         self.state = state
         self._read_count = state.batches
-        self._batches = itertools.chain(first, batches)
+        self._batches = itertools.chain(first_round, batches)
         return True
 
     def _seek_without_state(self, start_batch: int) -> None:
@@ -119,8 +119,8 @@ class OpenShard:
     def take(self) -> Any:
         """Return the next batch. The shard must not have ended."""
         self._taken_count += 1
-        # The buffer is used up, so read ahead. The shard has really ended only if nothing comes.
-        if self.has_ended:
+        # Stay one batch ahead, since `has_ended` takes a used-up buffer for the shard's end.
+        if self._taken_count == len(self._uncommitted):
             self._read_ahead()
         return self._uncommitted[self._taken_count - 1]
 
@@ -138,14 +138,14 @@ class OpenShard:
         """Read one more batch into the buffer. Return False at the shard's end."""
         is_state_due = self._is_state_due()
         loader_state = self._loader.state_dict() if is_state_due else None
-        batches = list(itertools.islice(self._batches, self._ranks))
+        next_round = list(itertools.islice(self._batches, self._ranks))
         if is_state_due:
-            self.state = LoaderState(self._read_count, pack([loader_state, _digest(batches)]))
-        if not batches:
+            self.state = LoaderState(self._read_count, pack([loader_state, _digest(next_round)]))
+        if not next_round:
             # Drop the iterator, since some loaders misbehave if `next` is called after their end.
             self._batches = iter(())
             return False
-        self._uncommitted.append(self._batch_for_rank(batches))
+        self._uncommitted.append(self._batch_for_rank(next_round))
         self._read_count += 1
         return True
 
