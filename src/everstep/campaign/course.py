@@ -31,7 +31,7 @@ from everstep.errors import ConfigError, EverstepError
 
 # Writing the results takes processor time from the job, so it is not done more often than this.
 WRITE_EVERY_S = 60.0
-# The time that a probe gets to save the final weights.
+# The job makes this many more steps, so that a probe has time to save the final weights.
 FINAL_SAVE_STEPS = 3
 
 
@@ -64,6 +64,7 @@ def _put_through_failures(
     folder = results.folder_of(contender.name)
     variables = _prepare(plan, folder, environ)
     with contextlib.ExitStack() as stack:
+        # Without `--checkpoints` no disk is mounted, and no failure uses `storage`.
         storage = Storage(plan.checkpoints or Path())
         if plan.checkpoints is not None:
             stack.enter_context(storage)
@@ -147,6 +148,7 @@ def _retrain(plan: Plan, contender: Contender, results: Results, runs: int) -> N
     with _process_pool() as pool:
         results.retrainings[contender.name] = retrain(folder, _recipe_of(plan), pool, runs=runs)
     results.write()
+    # The weights are kept only if Everstep's run has failed. For a baseline `runs` is 0.
     if results.verdicts[contender.name].is_passed or not runs:
         shutil.rmtree(folder / "weights")
 

@@ -74,13 +74,13 @@ class FirstWeights:
         self.stop_watching()
         may_fetch = not self._has_tried and bool(self._ask_for_donor().addresses)
         # `state_dict()` may be a collective, so all ranks of the group call it, or none.
-        if not self._holds_on_any_rank(may_fetch):
+        if not self._is_true_on_any_rank(may_fetch):
             return
         own_state = self._state.save()
         if may_fetch and _bytes_in(own_state) > SMALL_STATE_BYTES:
             self._fetch(own_state)
 
-    def _holds_on_any_rank(self, condition: bool) -> bool:
+    def _is_true_on_any_rank(self, condition: bool) -> bool:
         siblings = self._presence.siblings
         if siblings is None:
             return condition
@@ -90,6 +90,7 @@ class FirstWeights:
                 raise GroupDrained
 
         answers = siblings.gather(bytes([condition]), end_if_drained, name="first weights")
+        # `gather` leaves this rank marked as COMPUTING, but it has not joined yet.
         self._presence.timekeeper.mark(Activity.STARTING)
         return bytes([True]) in answers
 
@@ -117,12 +118,15 @@ class FirstWeights:
         with timekeeper.section("state"):
             for _ in range(TRIES_MAX):
                 donor = self._ask_for_donor()
-                if not donor.addresses or self._fetch_from(donor, own_state):
+                if not donor.addresses:
+                    break
+                should_retry = self._fetch_from(donor, own_state)
+                if not should_retry:
                     break
         timekeeper.mark(Activity.STARTING)
 
     def _fetch_from(self, donor: Donor, own_state: dict[str, object]) -> bool:
-        """Fetch the state from this donor. Return False if that failed and is worth a retry."""
+        """Fetch the state from this donor. Return whether to try again."""
         presence = self._presence
         assert isinstance(presence.transport, HttpTransport)
         started_at = time.monotonic()
@@ -149,14 +153,14 @@ class FirstWeights:
             presence.log.info("fetching the weights of %s failed: %s", donor.name, fetch.error)
             # A StateMismatch is not an error yet, and no reason to retry. The state is checked
             # again when the group joins, after its script has registered everything.
-            return isinstance(fetch.error, StateMismatch)
+            return not isinstance(fetch.error, StateMismatch)
         self.unplaced_tensors.update(pieces.new_regions())
         self._state.load_parts(fetch.state, self._comparison.modules())
         self.is_fetched = True
         sent = sum(pieces.report.bytes_from.values())
         took_ms = (time.monotonic() - started_at) * 1e3
         presence.log.info("fetched the weights sent=%d fetch_ms=%.1f", sent, took_ms)
-        return True
+        return False
 
     def _ask_for_donor(self, default: Donor | None = None) -> Donor:
         """Ask the lighthouse for a donor. Without a timely answer, return `default`.

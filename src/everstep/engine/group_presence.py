@@ -84,10 +84,11 @@ class RankPresence(Presence):
 
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
-    # The grace period of a request to leave. It is None once the channel's thread has passed it on.
+    # The time that a request to leave gives the group to reach a step boundary. It is None without
+    # a request, and once the channel's thread has passed the request on.
     _asked_grace_s: float | None = None
-    # The address and key of the store that the leader hosts, as a follower has read them last.
-    _leaders_store: tuple[str, bytes]
+    # The address and key of the leader's `_siblings_store`, as a follower has read them last.
+    _siblings_store_access: tuple[str, bytes]
 
     def _own_host(self) -> str:
         """Return the address at which other processes reach this host."""
@@ -146,7 +147,7 @@ class RankPresence(Presence):
             address, secret, store = self._store_of_ranks.get(self._leader_entry).decode().split()
         except RuntimeError as error:  # includes torch's DistStoreError
             raise TimeoutError(f"the leader has published no address: {str(error)[:200]}") from None
-        self._leaders_store = store, self._auth_key(secret)
+        self._siblings_store_access = store, self._auth_key(secret)
         return (*host_and_port(address), self._auth_key(secret))
 
     def _connect_siblings(self, store: str, key: bytes) -> None:
@@ -249,6 +250,7 @@ class LeaderPresence(RankPresence):
 
     _channel: GroupServer | None = None
     _ended_by: BaseException | None = None
+    # The ranks exchange values through this store. `_store_of_ranks` only tells them where it is.
     _siblings_store: HostedStore | None = None
 
     def _start(self) -> None:
@@ -350,7 +352,7 @@ class FollowerPresence(RankPresence):
             raise GroupFailed(
                 f"the leader (rank 0) of this replica group was not found: {error}"
             ) from error
-        self._connect_siblings(*self._leaders_store)
+        self._connect_siblings(*self._siblings_store_access)
         # A view is the leader's state, which it sends to the followers on every change.
         if not self._wait_until(lambda: self.follower.has_view, 2 * timeout_s):
             raise GroupFailed("the leader (rank 0) of this replica group never joined the job")

@@ -37,6 +37,7 @@ class Turns:
     def __init__(self) -> None:
         # Each optimizer's letter, by the optimizer's name.
         self._letter_of: dict[str, str] = {}
+        # The letter with which an iteration begins, or ANY_OPTIMIZER while that is not known.
         self._first_turn = ANY_OPTIMIZER
         # The letters of the last steps, with the oldest one first.
         self._recent_turns = ""
@@ -72,13 +73,14 @@ class Turns:
             # Many scripts reduce the loss after each step, for their log. After only one step it is
             # not known yet whether this script does.
             return False
-        known = set(self._recent_turns) - {ANY_OPTIMIZER}
-        has_one_optimizer = len(self._letter_of) < 2 and not known & {BY_SCRIPT, ONLY_REDUCTIONS}
-        if has_one_optimizer or known == {BY_SCRIPT}:
+        known_letters = set(self._recent_turns) - {ANY_OPTIMIZER}
+        has_other_steps = bool(known_letters & {BY_SCRIPT, ONLY_REDUCTIONS})
+        has_one_optimizer = len(self._letter_of) < 2 and not has_other_steps
+        if has_one_optimizer or known_letters == {BY_SCRIPT}:
             # Every step ends an iteration, except a skipped step. A skipped step may really be a
             # zero_grad() between two backward passes, with the weights temporarily changed.
             return not self._recent_turns.endswith(ANY_OPTIMIZER)
-        if len(known) < 2:
+        if len(known_letters) < 2:
             # Another optimizer may still take its turn, unless none has in STEPS_KEPT steps.
             return len(self._recent_turns) == STEPS_KEPT
         return self._is_at_boundary
@@ -89,8 +91,8 @@ class Turns:
 
     def _find_length(self) -> int:
         """Return the length of the shortest sequence that repeats at least twice, or 0."""
-        known = self._recent_turns.lstrip(ANY_OPTIMIZER)
-        for turns in (known, known[-STEPS_RECENT:]):
+        from_first_known = self._recent_turns.lstrip(ANY_OPTIMIZER)
+        for turns in (from_first_known, from_first_known[-STEPS_RECENT:]):
             for length in range(2, len(turns) // 2 + 1):
                 # Letters repeat every `length` steps if a shift by that much changes nothing.
                 if _letters_match(turns[length:], turns[:-length]):

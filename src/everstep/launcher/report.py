@@ -137,16 +137,18 @@ def read_error(path: str) -> Raised | None:
         with open(path, encoding="utf-8", errors="replace") as file:
             at = os.fstat(file.fileno()).st_mtime
             content: Any = json.loads(file.read(ERROR_BYTES_MAX))
-        message = content["message"]
-        stack = message
-        text = ""
-        # In torch's format the message is either a text, or a table with "Type: text" and a stack.
-        if isinstance(message, dict):
-            text = str(message.get("message")).partition(": ")[2]
-            extra = message.get("extraInfo")
+        # In torch's format this entry is either a table with "Type: text" and a stack, or a string.
+        entry = content["message"]
+        if isinstance(entry, dict):
+            type_and_text = entry.get("message")
+            exception_text = str(type_and_text).partition(": ")[2]
+            extra = entry.get("extraInfo")
             callstack = extra.get("py_callstack") if isinstance(extra, dict) else None
-            stack = callstack or message.get("message") or NOT_AVAILABLE
-        cause = _cause_in(_without_quoted_frames(str(stack), text))
+            stack = callstack or type_and_text or NOT_AVAILABLE
+        else:
+            exception_text = ""
+            stack = entry
+        cause = _cause_in(_without_quoted_frames(str(stack), exception_text))
         return Raised(cause=cause, stack=str(stack), at=at)
     except (OSError, ValueError, KeyError, TypeError):
         return None

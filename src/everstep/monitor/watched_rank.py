@@ -6,7 +6,8 @@ from typing import Protocol
 
 from everstep.core.hangs.hang import Finding, View
 from everstep.monitor.page_reader import PageReader
-from everstep.monitor.processes import StackSource, process
+from everstep.monitor.processes import StackSource
+from everstep.monitor.processes import process as read_from_proc
 
 
 class Watched(Protocol):
@@ -47,5 +48,5 @@ class WatchedRank:
 
     def view(self) -> View:
         """Read the rank's current state from /proc and from its page."""
-        seen = process(self.process.pid)
+        seen = read_from_proc(self.process.pid)
         return self.reader.read(seen.state, seen.cpu_s)

@@ -137,13 +137,13 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._orders: dict[int, torch.Tensor] = {}
 
         # The next three fields are the job's state, and are equal on every member.
-        # The stream's positions before `cursor` are committed, except for those in `holes`.
         self._stream = SampleStream()
         self._owed_samples = 0
         # The members that made the last committed step. They keep their slots.
         self._contributors: list[str] = []
 
-        # The script's loop runs until the end of this epoch.
+        # The script's loop runs until the end of this epoch. The job may be in another one:
+        # `_job_epoch` follows from the committed samples.
         self._epoch = 0
         # The argument of `epochs()`, and 0 outside of that loop.
         self._epoch_count = 0
@@ -153,6 +153,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._has_warned_of_steps = False
         self._has_warned_of_validation = False
 
+        # This rank's slot, the number of slots, and the blocks of all slots in the step at hand.
         self._slot = 0
         self._slots = 1
         self._step_blocks = 1
@@ -377,7 +378,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             log.warning(_OTHER_LENGTH_WARNING, self._length, state["length"], self._job_epoch)
         self._drop_prefetched()
         self._drop_reassigned()
-        epoch = min(self._job_epoch, self._epoch_count - 1)
+        # Outside of a loop over `epochs` the last epoch is -1, so `_epoch` stays as it is.
+        last_epoch = self._epoch_count - 1
+        epoch = min(self._job_epoch, last_epoch)
         if epoch > self._epoch:
             # This group has rejoined within its loop over `epochs`, and the job is further on.
             log.warning(
@@ -486,6 +489,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         Call this before the step is committed to `_stream`.
         """
         if self._global_batch_size is not None:
+            # The step owes the blocks that it lacked, and has paid back its extra blocks.
             change = self._missing_blocks(contributions) - self._extra_blocks
             self._owed_samples = max(0, self._owed_samples + change * self._batch_size)
         elif len(contributions) < self._engine.announced_groups and not self._has_warned_of_steps:
@@ -522,6 +526,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """Whether the job may end with this step. Outside of `epochs` any epoch may be the last."""
         if self._global_batch_size is None or self._steps_left > 1:
             return False
+        if self._epoch_count == 0:
+            return True
         return self._epoch_position + self._global_batch_size >= self._epoch_count * self._length
 
     @property
@@ -558,14 +564,14 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if not self._engine.samples.have_drawn:
             # The script may have reduced a tensor of its own after the last step.
             self._engine.skip_open_step()
-        ends_here = self._is_epoch_over()
-        if not ends_here:
+        is_epoch_over = self._is_epoch_over()
+        if not is_epoch_over:
             self._engine.start_step()
         if self._stale_batches:
             self._stale_batches -= 1
             return False
         block = self._prefetched.popleft()
-        if ends_here or not self._is_next_block(block):
+        if is_epoch_over or not self._is_next_block(block):
             self._drop_prefetched()
             return False
         self._used.append(block)
@@ -580,7 +586,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._engine.advice.validates_with_sampler()
 
     def _is_epoch_over(self) -> bool:
-        """Return whether the epoch is over. It ends only between two steps."""
+        """Return whether the epoch is over. It ends only right after a committed step."""
         return not self._used and self._engine.ends_epoch(self._job_epoch > self._epoch)
 
     def _is_next_block(self, block: list[int]) -> bool:

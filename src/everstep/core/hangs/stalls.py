@@ -24,8 +24,8 @@ from everstep.core.hangs.limits import INTERVALS_MIN, WARM_UP, decayed
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
 from everstep.core.status.node_news import Stall
 
-# This multiple of `floor_s` is the minimum limit until the limit is learned. It is also how long no
-# rank must have been busy for a stall to be overdue.
+# This multiple of `floor_s` is the minimum limit until the limit is learned. After that, a stall
+# is overdue once all ranks have been idle for the same time.
 CAUTION_FACTOR = 6.0
 OVERDUE_BUSY_S = 1800.0
 # A longer gap between two polls means that the machine was suspended. The excess is not counted.
@@ -180,6 +180,7 @@ class StallJudge:
         return stall.for_s >= (self._policy.timeout_s or max(OVERDUE_BUSY_S, self.limit_s))
 
     def _is_overdue(self, for_s: float) -> bool:
+        """Return whether a stall is overdue, judging by the ranks of this node alone."""
         policy = self._policy
         if policy.timeout_s is not None:
             return for_s >= policy.timeout_s

@@ -22,11 +22,12 @@ RECENT_S = 15.0
 # The graph of the pace has at most this many points. When full, every other point is dropped,
 # and the next ones are twice as far apart.
 POINTS_MAX = 240
-# The usual pace, a median over the graph, needs at least this many points. If steps are slow, the
-# current pace is the average over this many steps.
+# The usual pace, a median over the graph, needs at least this many points.
 POINTS_MIN = 3
 # If steps take longer than this, too few fit into RECENT_S, so the pace comes from their durations.
 SLOW_STEP_S = 2.0
+# The current pace is then the average over this many steps.
+RECENT_SLOW_STEPS = 3
 DURATIONS_MAX = 200
 # No heartbeat has reported a step yet.
 _NO_STEP = -1
@@ -92,9 +93,9 @@ class Pace:
             maxlen=round(RECENT_S / SAMPLE_S) + 1
         )
         self._points: list[_Point] = []
+        self._point_interval_s = SAMPLE_S
         # The durations of the latest steps in seconds, as estimated from heartbeats.
         self._durations: collections.deque[float] = collections.deque(maxlen=DURATIONS_MAX)
-        self._interval_s = SAMPLE_S
 
     def heard(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
         """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
@@ -136,12 +137,12 @@ class Pace:
 
     def _sample(self, groups: int, now: float) -> None:
         self._recent.append(_Sample(now, self._step))
-        if not self._points or now >= self._points[-1].at + self._interval_s:
+        if not self._points or now >= self._points[-1].at + self._point_interval_s:
             loss = self._loss.value if self._loss is not None else None
             self._points.append(_Point(now, self._step, loss, groups))
             if len(self._points) > POINTS_MAX:
                 del self._points[1::2]
-                self._interval_s *= 2
+                self._point_interval_s *= 2
 
     def _note_saves(self, beat: Heartbeat, now: float) -> None:
         """Keep the newest checkpoint and the newest failure. Their writers may differ."""
@@ -179,10 +180,10 @@ class Pace:
             recent = [sample for sample in self._recent if now - sample.at <= RECENT_S]
             current = _rate(recent[0], recent[-1]) if len(recent) > 1 else None
             usual = _usual_rate(graph)
-        full_points = sum(
+        points_with_all_groups = sum(
             rate > 0 and point.groups >= self._full_pace.groups for point, rate in graph
         )
-        if full_points < POINTS_MIN:
+        if points_with_all_groups < POINTS_MIN:
             # This lighthouse has hardly seen the job with all its groups, but its members may have.
             usual = self._full_pace.steps_per_s or usual
         return {
@@ -202,7 +203,7 @@ class Pace:
 
     def _rates_of_slow_steps(self, now: float) -> tuple[float, float]:
         """Return the current and the usual steps a second, from the durations of single steps."""
-        latest = list(self._durations)[-POINTS_MIN:]
+        latest = list(self._durations)[-RECENT_SLOW_STEPS:]
         # The step under way counts once it has taken longer than the one before.
         latest[-1] = max(latest[-1], now - self._stepped_at)
         return 1 / statistics.mean(latest), 1 / statistics.median(self._durations)

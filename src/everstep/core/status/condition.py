@@ -76,7 +76,7 @@ def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str,
     stall = f"; before that, {agents['last_stall']}" if agents.get("last_stall") else ""
     if agents.get("is_stopped"):
         return {"outcome": "stopped", "why": f"an operator has stopped it{stall}"}
-    # The name is "" in a job without replica groups.
+    # This names the group whose agent ended last. The name is "" in a job without replica groups.
     last_group = agents.get("ended_last")
     if last_group is None:
         # No agent has reported an end, so only the members' reports can show one.
