@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from everstep.campaign import schedule
+from everstep.campaign.schedule import CHECKPOINT_KINDS, KINDS, Planned, draw
 from everstep.errors import ConfigError
 
 # Every machine, including each replacement, has a subnet 10.77.N.0 of its own, and N is one byte.
@@ -25,7 +25,7 @@ class Contender:
     failures: int | None = None
     # This command runs on an extra machine called `head`, which never fails.
     service: tuple[str, ...] = ()
-    # When one node's launcher ends or a node comes, all start again, as in a Slurm job.
+    # Whenever one node's launcher has to be started, all are restarted, as in a Slurm job.
     restarts_all: bool = False
     # A watchdog kills a worker that has hung for this long.
     watchdog_s: float | None = None
@@ -62,9 +62,9 @@ class Plan:
                 "--nproc-per-node and --save-every of 1 or more"
             )
         for kind in self.kinds:
-            if kind not in schedule.KINDS:
-                raise ConfigError(f"--kinds has no {kind!r}; it has {', '.join(schedule.KINDS)}")
-            if kind in schedule.CHECKPOINT_KINDS and self.checkpoints is None:
+            if kind not in KINDS:
+                raise ConfigError(f"--kinds has no {kind!r}; it has {', '.join(KINDS)}")
+            if kind in CHECKPOINT_KINDS and self.checkpoints is None:
                 raise ConfigError(
                     f"the failure kind {kind!r} needs --checkpoints, "
                     "the folder in which the script saves its checkpoints"
@@ -84,14 +84,12 @@ class Plan:
                     )
 
     @property
-    def schedule(self) -> list[schedule.Planned]:
+    def schedule(self) -> list[Planned]:
         possible = [
-            kind
-            for kind in schedule.KINDS
-            if self.checkpoints is not None or kind not in schedule.CHECKPOINT_KINDS
+            kind for kind in KINDS if self.checkpoints is not None or kind not in CHECKPOINT_KINDS
         ]
         kinds = self.kinds or possible
-        return schedule.draw(self.seed, self.failures, kinds, self.nodes, self.nproc_per_node)
+        return draw(self.seed, self.failures, kinds, self.nodes, self.nproc_per_node)
 
     @property
     def machines(self) -> list[str]:

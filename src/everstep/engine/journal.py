@@ -107,7 +107,7 @@ class Unit:
     issued_in: QuorumId | None = None
     # Once this is set, further reductions go into a new unit.
     is_closed: bool = False
-    # Every member's script waits for this unit before it issues a later one.
+    # If this is set, every member's script waits for this unit before it issues a later one.
     is_awaited: bool = False
     is_released: bool = False
     # The step can commit without this unit, and the lineage (the hash of the steps) ignores it.
@@ -192,12 +192,12 @@ class StepJournal:
         for work in self.units[self.given].works:
             work.wait()
 
-    def hand_over(self, units: int) -> None:
-        """Give the script the results of the first `units` units.
+    def hand_over(self, unit_count: int) -> None:
+        """Give the script the results of the first `unit_count` units.
 
         The member's state machine must have counted these units as complete.
         """
-        while self.given < units:
+        while self.given < unit_count:
             unit = self.units[self.given]
             for reduction in unit.reductions:
                 reduction.hand_over()

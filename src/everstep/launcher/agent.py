@@ -133,8 +133,9 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     ):
         lighthouse = access.url
         settings = dataclasses.replace(settings, meeting=access.meeting)
-        why = "--replica-groups auto"
-        if not settings.has_automatic_groups:
+        if settings.has_automatic_groups:
+            why = "--replica-groups auto"
+        else:
             if settings.replica_groups:
                 log_which_node_is_needed(settings)
             if settings.replica_groups and access.hosted is not None:
@@ -144,7 +145,10 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             # A code of None means that the script has asked for replica groups.
             if code is not None:
                 return code
-            why = f"this script trains copies of one model, so its workers start again with {why}"
+            why = (
+                "this script trains copies of one model, so its workers start again with "
+                "--replica-groups auto"
+            )
         log.info("%s: %s", why, automatic_groups.described(settings))
         if automatic_groups.has_several_nodes(settings):
             log_which_node_is_needed(settings)
@@ -303,9 +307,10 @@ class Agent:
         # These signals announce a shutdown in advance (`sbatch --signal=USR1@120`). Only replica
         # groups can make use of such a notice, since they leave at a step boundary.
         self._notice_signals = (signal.SIGUSR1,) if settings.replica_groups else ()
-        # An advance notice is not listed here, but does set `_was_signalled`.
-        self._received_signals: list[int] = []
+        # Any handled signal has arrived, even if it was only such a notice.
         self._was_signalled = False
+        # The signals that have arrived, without the notices.
+        self._received_signals: list[int] = []
         self._logged_incidents: collections.deque[Incident] = collections.deque(
             maxlen=INCIDENTS_MAX
         )
@@ -314,8 +319,8 @@ class Agent:
         self._logged_failure = ""
         self._has_warned_of_manager = False
         # The groups in which a script closed its es.Manager without an error, and exited cleanly.
-        self._groups_done: set[str] = set()
-        # These groups have ended with their training complete.
+        self._groups_with_closed_manager: set[str] = set()
+        # Those of them that have then ended with CODE_OK. Their training is complete.
         self._groups_finished: list[str] = []
         self._exit_code: int | None = None
         self._is_regrouped = False
@@ -357,7 +362,8 @@ class Agent:
     def _conclude(self, code: int) -> int:
         """Print how the job went. Return the exit code, given the state machine's `code`."""
         has_stepped = any(workers.steps.has_stepped for workers in self._workers.values())
-        may_have_trained = has_stepped or (self._workers and self.settings.options.no_step_watch)
+        ran_without_counting_steps = bool(self._workers) and self.settings.options.no_step_watch
+        may_have_trained = has_stepped or ran_without_counting_steps
         if code not in (CODE_OK, CODE_DRAINED):
             self._print_failures()
         elif code == CODE_OK and may_have_trained and not self._job_ended_during_start:
@@ -367,7 +373,8 @@ class Agent:
         if unsaved := agent_notes.unsaved(self.scratch):
             sys.stderr.write(f"everstep: {unsaved}\n")
         saved_step = agent_notes.saved_step(self.scratch)
-        if saved_step is not None and not self._groups_done and code in (CODE_OK, CODE_DRAINED):
+        has_stopped_early = code in (CODE_OK, CODE_DRAINED) and not self._groups_with_closed_manager
+        if saved_step is not None and has_stopped_early:
             sys.stderr.write(
                 f"everstep: saved step {saved_step}; the same command goes on from there\n"
             )
@@ -446,7 +453,8 @@ class Agent:
     def _move(self, old: str, new: str) -> None:
         """Move this node from replica group `old` to `new`. No worker of `old` is running here."""
         if new in self._rendezvous:
-            # This node has joined `new` in the meantime, so it goes back to waiting in `old`.
+            # This node has joined `new` in the meantime, and cannot be in it twice. So it joins
+            # `old` again, on a new link.
             new = old
         actions = self._machine.move(old, new)
         if not actions:
@@ -504,7 +512,7 @@ class Agent:
         if failure is not None:
             self._queue.put(failure)
         if gone.is_clean and gone.is_done:
-            self._groups_done.add(gone.group)
+            self._groups_with_closed_manager.add(gone.group)
         self._queue.put(gone)
 
     def on_request(self, action: WorkloadAction, why: str) -> None:
@@ -689,15 +697,17 @@ class Agent:
         self._workers[group].start()
         # The node of rank 0 hosts the workers' store in a separate process.
         hosts_store = rendezvous.round.rank == 0 and agent_hosts_store(self.settings)
-        if hosts_store and not self.stores.pid:
+        is_store_running = bool(self.stores.pid)
+        if hosts_store and not is_store_running:
             self._queue.put(RoundOver(group, "the workers' store ended before they began"))
 
     def _on_group_ended(self, group: str, code: int, why: str) -> None:
         if group in self._workers:
             self._workers[group].logs.finish()
+        # `why` is "" if all went well.
         if why:
             self._ended_groups_by_reason.setdefault(why, []).append(group)
-        elif code == CODE_OK and group in self._groups_done:
+        elif code == CODE_OK and group in self._groups_with_closed_manager:
             self._groups_finished.append(group)
             self._queue.put(JobFinished())
             if self._seats is not None:
@@ -713,8 +723,8 @@ class Agent:
             why,
         )
         if not self._is_regrouped:
-            is_known = self._rendezvous[group].tell(NodeNews(exit_code=code, why=why))
-            self._notifier.group_ended(code, why, is_known=is_known)
+            lighthouse_knows = self._rendezvous[group].tell(NodeNews(exit_code=code, why=why))
+            self._notifier.group_ended(code, why, is_known=lighthouse_knows)
         self._rendezvous[group].leave(why)
         self.stores.close(group)
 

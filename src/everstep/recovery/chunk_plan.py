@@ -7,8 +7,8 @@ the joiner already held, is accepted only after a check that the primary has the
 Otherwise it is fetched again. A chunk has these states:
 
     free ──claim──> claimed ──landed, from the primary──────────────────────> done
-     ^                 │ └────landed, from another──> unchecked ──the same──> done
-     └──given back─────┘                                  └──other──> from the primary only
+     ^                 │ └────landed, from another──> unchecked ──matches───> done
+     └──given back─────┘                                  └──differs──> from the primary only
 """
 
 from collections import deque
@@ -154,17 +154,16 @@ class ChunkPlan:
 
     def find_slow_donor(self, donor: int, now: float) -> int | None:
         """Return a donor whose chunks the idle `donor` would fetch much sooner, or None."""
-        number = max(
-            range(len(self._donors)), key=lambda other: self._donors[other].remaining_s(now)
-        )
-        slowest = self._donors[number]
+        remaining_s = [each.remaining_s(now) for each in self._donors]
+        slowest_index = remaining_s.index(max(remaining_s))
+        slowest = self._donors[slowest_index]
         # Do not judge a request that has just begun. `remaining_s` multiplies the current wait by
         # the number of remaining chunks, so a brief stall would make the donor look slow.
         if now - slowest.claimed_at < SLOW_S:
             return None
         idle_chunk_s = self._donors[donor].chunk_s or _ASSUMED_CHUNK_S
         limit_s = SLOW_RATIO * len(slowest.work.chunks) * idle_chunk_s + SLOW_S
-        return number if slowest.remaining_s(now) > limit_s else None
+        return slowest_index if slowest.remaining_s(now) > limit_s else None
 
     def _finish_chunk(self, donor: int, chunk: int, now: float) -> bool:
         """Remove the chunk from the donor's work. Return False if it was no longer part of it."""

@@ -79,6 +79,7 @@ class DistributedDataParallel(torch.nn.Module):
         self._reducer = Reducer(
             engine, module, name, init_sync=self._options.shares_initial_parameters
         )
+        # Buffers may be broadcast before each forward pass, and once before the first step.
         self._reducer.buffers.are_shared = self._options.shares_buffers
         self._reducer.buffers.are_shared_at_start = self._options.shares_initial_buffers
         self._has_buffers = bool(len(self._reducer.buffers.all))
@@ -152,7 +153,7 @@ class DistributedDataParallel(torch.nn.Module):
         has_missing_keys = bool(local_state.keys() - state)
         differing_keys = state.keys() ^ local_state.keys()
         self._reducer.differing = sorted(differing_keys) if has_missing_keys else []
-        if self._reducer.differing:
+        if has_missing_keys:
             # The script may be about to change the module, such as by pruning. The next forward
             # pass loads the state again.
             return
@@ -165,6 +166,7 @@ class DistributedDataParallel(torch.nn.Module):
         state.update(self._resized_buffers(local_state, state))
         self._load_state(state)
         self._reducer.buffers.state_replaced()
+        # No forward pass has trained with the loaded weights yet.
         self._reducer.is_used = False
 
     def _resized_buffers(
@@ -196,6 +198,7 @@ class DistributedDataParallel(torch.nn.Module):
         local_state = self._save_state()
         if not self._options.shares_initial_parameters:
             return local_state
+        # `buffers.all` leaves out empty buffers, and those that DDP is told to ignore.
         shared = {place.name for place in self._reducer.buffers.all.places}
         if not self._options.shares_initial_buffers:
             shared = set()

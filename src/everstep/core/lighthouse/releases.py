@@ -12,8 +12,8 @@ from everstep.core.lighthouse.lighthouse_state import JobState, Peer
 from everstep.core.messages import Effect, Log, Refused, Waiting
 from everstep.core.types import MemberId, RefusalCode
 
-# The refusal for a joiner that was kept out while the job trained on, once all members are gone.
-# The checkpoint that it has loaded may be outdated, so the job must not begin anew from it.
+# Once all members are gone, this refusal goes to each joiner that was kept out while they trained.
+# The checkpoint that it has loaded may be outdated, so the job must not begin again from it.
 OUTLIVED = Refused(
     RefusalCode.JOB_ENDED,
     "this group was kept out because the job's workers ran another release, and they are gone now: "

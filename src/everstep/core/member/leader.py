@@ -89,7 +89,8 @@ class Leader(Replica):
     def __init__(self, config: ReplicaConfig, group_size: int, now: float) -> None:
         super().__init__(config)
         self.group_size = group_size
-        # The addresses at which the followers serve their state come with their ReadyToJoin.
+        # `_lends_at` has the address at which each rank serves its state. A follower's is "" until
+        # all ranks have reported ReadyToJoin.
         self._lends_at += ("",) * (group_size - 1)
         # The events that the ranks have reported, by the event's type and then by rank. An event
         # that belongs to a quorum or an attempt is forgotten when that is over.
@@ -136,6 +137,11 @@ class Leader(Replica):
     @property
     def _has_all_ballots(self) -> bool:
         return len(self._reports[Ballot]) == self.group_size
+
+    @property
+    def _is_comparing(self) -> bool:
+        """Whether a vote has shown different weights, and its outcome awaits their comparison."""
+        return self.deferred_vote is not None
 
     def next_move(self, *, at_vote: bool = False) -> Move:
         """Return the next move. Once this rank has done its part, it waits for the others."""
@@ -235,7 +241,7 @@ class Leader(Replica):
                 return is_current and unit == self.units and not self.is_frozen
             case Compared(quorum_id):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
-                return is_current and self.deferred_vote is not None
+                return is_current and self._is_comparing
             case Ballot():
                 return key == self._step_key
         return True
@@ -254,13 +260,13 @@ class Leader(Replica):
                 # Only the leader's own report has the members' claims about their state.
                 return super().receive(reports[LEADER_RANK], now)
             case StateRecovered() if self.lineage is None:
+                # A joiner has no lineage. This event sets it, unless replica.py ignores the event.
                 out = super().receive(event, now)
-                # The lineage is set now, unless replica.py has ignored the event.
                 self._has_to_apply |= self.lineage is not None
                 # The heartbeat shows at once that the group's recovery has ended.
                 return [*out, *self._send(self.heartbeat(now))]
             case UnitReduced():
-                # An attempt may have several units of reductions, and each is reported anew.
+                # An attempt may have several units of reductions, and each is reported separately.
                 reports.clear()
                 return super().receive(event, now)
             case Compared():
@@ -341,7 +347,7 @@ class Leader(Replica):
             is_in_doubt=self.is_in_doubt,
             has_left=self.has_left or LEADER_RANK in self._reports[Leave],
             others_stay=self.others_stay,
-            is_comparing=self.deferred_vote is not None,
+            is_comparing=self._is_comparing,
             plan=self.plan,
             refusal=self.refusal,
             waiting_for=self.waiting_for,
@@ -370,7 +376,9 @@ def _group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
         objection=_group_objection(ballots),
         samples=_digest([ballot.samples for ballot in ballots]),
         weights=_group_weights(weights) if is_compared else None,
+        # A partial member has copied the state only as far as its slowest rank has.
         standing=min(ballot.standing for ballot in ballots),
+        # This tells whether a joiner wants to read the state of any rank.
         is_asked=any(ballot.is_asked for ballot in ballots),
     )
 

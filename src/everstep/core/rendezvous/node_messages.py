@@ -28,7 +28,8 @@ class NodeRefusal(str, enum.Enum):
     NODE_ID_TAKEN = "node-id-taken"
     # The node's machine is left out until an operator admits it.
     EXCLUDED = "excluded"
-    # The node gets into no round of this group. `detail` is the name of a group that lacks a node.
+    # The node gets into no round of this group, and `NodeRefused.needed_in` names one that lacks a
+    # node. `detail` repeats that name for agents of release 0.2.0.
     NEEDED_ELSEWHERE = "needed-elsewhere"
     # The node's settings contradict each other, or those of the nodes that are here.
     BAD_CONFIG = "bad-config"
@@ -89,9 +90,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     any_group: bool = False
     # This many failures within an hour exclude the node's machine. 0 sets no limit.
     failures_max: int = 0
-    # If the node's own group is full, it may move to any empty group numbered below this value.
-    # This is needed because each job of a scheduler numbers its nodes from 0, so that several nodes
-    # may pick the same group.
+    # With `any_group`, a node whose group is full may also go to an empty group below this number.
+    # Each job of a scheduler numbers its nodes from 0, so several nodes may pick the same group.
     groups_to_choose_from: int = 0
     # How `everstep run` has started the group. Other agents leave this None.
     launched: Launched | None = None
@@ -132,7 +132,7 @@ class Seat(msgspec.Struct, frozen=True, array_like=True):
 class SeatWish(msgspec.Struct, frozen=True, array_like=True):
     """A node wants to be a replica group of its own, and takes part in no round of the world."""
 
-    # The number that the node gets if it is free, such as the node's --node-rank.
+    # The node gets this number, such as its --node-rank, unless another node has it.
     preferred: int | None = None
     # The node holds this seat, as far as it knows.
     seat: Seat | None = None

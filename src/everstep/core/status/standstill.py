@@ -16,12 +16,14 @@ FIRST_STEPS_S = 5.0
 # If ranks make no step but are busy (moving or doing I/O), the job is stalled only after this time.
 BUSY_S = 300.0
 
-# This is one of the `jobs` in /api/v1/status, or a row of it.
+# This is one of the `jobs` in /api/v1/status.
 Job = Mapping[str, Any]
+# This is an entry within a Job: a member, an agent's report, or a stall.
+Row = Mapping[str, Any]
 
 
 def of_group(
-    record: GroupRecord, member: Job | None, agent_report: Job, restart: Advice | None, at: float
+    record: GroupRecord, member: Row | None, agent_report: Row, restart: Advice | None, at: float
 ) -> dict[str, object]:
     """Return the entries to override in a group's row if it stands still, and otherwise {}.
 
@@ -94,7 +96,9 @@ def is_busy(state: str, job: Job) -> bool:
     if state == "starting":
         return True
     if state == "waiting":
-        has_begun = job["pace"]["step_s_ago"] is not None or bool(job.get("agents", {}).get("pace"))
+        members_report_steps = job["pace"]["step_s_ago"] is not None
+        agents_report_steps = bool(job.get("agents", {}).get("pace"))
+        has_begun = members_report_steps or agents_report_steps
         # "missed" lists the absent groups that the job waits for.
         return not has_begun and not job["missed"]
     if state == "not training":
@@ -105,7 +109,7 @@ def is_busy(state: str, job: Job) -> bool:
     return any(map(_may_take_long, _members(job)))
 
 
-def _may_take_long(member: Job) -> bool:
+def _may_take_long(member: Row) -> bool:
     """Return whether the member does something that may take longer than a usual step.
 
     That is one of its first steps, a section that the script has named, or an activity other than
@@ -117,25 +121,25 @@ def _may_take_long(member: Job) -> bool:
     return is_warming_up or bool(member["section"]) or member["activity"] != "computing"
 
 
-def _stalls(job: Job) -> list[Job]:
+def _stalls(job: Job) -> list[Row]:
     """Return the stalls that agents report, at most one for each group."""
     reports = job.get("agents", {}).get("groups", {}).values()
     return [report["stall"] for report in reports if report["stall"]]
 
 
-def _members(job: Job) -> list[Job]:
+def _members(job: Job) -> list[Row]:
     return [
         row for row in job["members"] if row["connected"] and row["state"] in ("member", "leaving")
     ]
 
 
-def _place_clause(member: Job, separator: str) -> str:
+def _place_clause(member: Row, separator: str) -> str:
     return f"{separator}at {member['place']}" if member.get("place") else ""
 
 
-def _is_hang(stall: Job) -> bool:
+def _is_hang(stall: Row) -> bool:
     return not stall["is_busy"] or bool(stall["for_s"] >= BUSY_S)
 
 
-def _sentence(stall: Job) -> str:
+def _sentence(stall: Row) -> str:
     return f"no step for {stall['for_s']:.0f} s: {stall['where']}"
