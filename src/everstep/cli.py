@@ -323,7 +323,10 @@ def lighthouse(args: Namespace) -> None:
 
 
 def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
-    """Return the settings that `--bind HOST:PORT` and `--bind PORT` stand for."""
+    """Return the settings that `--bind HOST:PORT` and `--bind PORT` stand for.
+
+    A setting that the result lacks stays as the user gave it.
+    """
     # `--bind 0` is short for 0.0.0.0, and is not a port. LighthouseSettings rejects an empty value.
     if bind is None or spelling.unquoted(bind) in ("", "0"):
         return {}
@@ -592,8 +595,8 @@ def page(args: Namespace) -> None:
 
     target = _target(args)
     if addresses.as_page(target.url) is not None:
-        # The user may have given a web page's address in place of the lighthouse's. If so, this
-        # call raises an error that explains the mistake.
+        # The address looks like a web page's, but a proxy may serve a lighthouse there. If it is
+        # a page, this call raises an error that explains the mistake.
         lighthouse_status(target)
     token = target.credentials.token
     key = ""

@@ -197,7 +197,7 @@ class Scenario:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("killed_at", type=Path)
+    parser.add_argument("kill_time_file", metavar="killed_at", type=Path)
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--seed", type=int)
     arguments = parser.parse_args()
@@ -206,7 +206,7 @@ def main() -> None:
         # A rank's name has the form GROUP/RANK.
         group = manager.rank_name.partition("/")[0]
         stream = sys.stderr if arguments.json else sys.stdout
-        scenario = Scenario(group, arguments.killed_at, arguments.seed, stream)
+        scenario = Scenario(group, arguments.kill_time_file, arguments.seed, stream)
         summary = train(manager, scenario)
         if arguments.json and group == REPORTING_GROUP:
             print_line(json.dumps(summary | as_the_lighthouse_saw_it()))
@@ -221,14 +221,15 @@ def train(manager: es.Manager, scenario: Scenario) -> dict[str, object]:
     for result, loss in training.steps():
         # A returning group counts only once it contributes. Until then it may be left behind in a
         # step, which the others commit all the same.
-        if result.ran_along or (result.is_left_out and not losses):
+        has_contributed = bool(losses)
+        if result.ran_along or (result.is_left_out and not has_contributed):
             continue
         is_committed = bool(result)
         if not is_committed:
             scenario.measured.steps_lost += 1
-            scenario.print_line(
-                f"group {scenario.group} has lost step {result.step + 1}: {result.why}"
-            )
+            # `result.step` counts the committed steps only.
+            lost_step = result.step + 1
+            scenario.print_line(f"group {scenario.group} has lost step {lost_step}: {result.why}")
             continue
         losses.append(loss)
         scenario.on_commit(result.step, result.participants)

@@ -127,7 +127,7 @@ class Siblings:
                 work.wait()
                 return
             with self._marked_as_waiting():
-                work.wait(self._check)
+                work.wait(self._raise_if_failed_or_left)
 
     def abort(self) -> None:
         """Abort the collectives among the ranks. Any thread may call this."""
@@ -137,7 +137,7 @@ class Siblings:
         self.is_closed = True
         self._group.close()
 
-    def _check(self) -> None:
+    def _raise_if_failed_or_left(self) -> None:
         self._presence.check()
         if self._presence.replica.has_left:
             raise GroupDrained

@@ -201,14 +201,15 @@ class EverstepRendezvousHandler(RendezvousHandler):
 
     def shutdown(self) -> bool:
         """Close the rendezvous for all and leave it. Return whether the others could be told."""
-        closed = self._shut_down_once()
+        were_others_told = self._shut_down_once()
         if self._was_spare and isinstance(sys.exc_info()[1], AttributeError):
             # torch's agent treats RendezvousGracefulExitError as success, and returns None. Its
             # launcher then calls `is_failed()` on that None, which raises AttributeError (torch
-            # 2.13, launcher/api.py). The launcher calls us from its `finally`, so we exit with 0.
+            # 2.13, launcher/api.py). The launcher calls us from its `finally`, where we can still
+            # replace that error by an exit with 0.
             log.info("this node was a spare, and the job is over")
             raise SystemExit(0)
-        return closed
+        return were_others_told
 
     def _shut_down_once(self) -> bool:
         if self._shutdown_result is not None:

@@ -50,7 +50,10 @@ def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
     Each rank of a trainer holds a full copy of the model. So if the ranks were started as one
     torch.distributed world, the agent restarts them as replica groups, and this never returns.
     """
-    if not any(arguments.get(name) is not None for name in PLACE_ARGUMENTS):
+    script_chooses_lighthouse_or_group = any(
+        arguments.get(name) is not None for name in PLACE_ARGUMENTS
+    )
+    if not script_chooses_lighthouse_or_group:
         start_again_as_groups()
     default_backend = "nccl" if device.type == "cuda" else "gloo"
     return Manager(**{"backend": default_backend, **arguments})
@@ -66,8 +69,8 @@ def write_on_main(
 ) -> None:
     """Call `write` in the first replica group, and make every group wait until it has returned.
 
-    All groups call this together. If the first group dies meanwhile, the next one writes.
-    So just before `write`, `set_main` is told whether this process is the writer.
+    All groups call this together. If the first group dies meanwhile, the next one writes. As the
+    writer may change, `set_main` is told only just before `write` whether it is this process.
     """
 
     def write_if_main(_: object) -> float:

@@ -48,7 +48,8 @@ def config_file(path: str) -> dict[str, Written]:
             "TOML only if its name ends with .toml"
         )
     options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
-    # In this file the section must be at the top level.
+    # `_find_section` searches at any depth, but here the section must be at the top level. So it
+    # gets only the top-level keys that spell SECTION.
     section_keys = table.keys() - options.keys()
     section = _find_section({key: table[key] for key in section_keys})
     known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
@@ -107,6 +108,7 @@ def _table_values(
         written = _one_value(name, value, f"{where}: {spelling.key(key)}")
         if written is None:
             continue
+        # Two spellings, such as `max-restarts` and `max_restarts`, name the same option.
         if found.get(name, written) != written:
             log.warning("%s has %s twice; the last one counts", where, key)
         found[name] = written

@@ -104,8 +104,8 @@ class NodeClient:
         self._client: LinkClient[ToNode] = LinkClient(target, self, codec.decode_to_node)
         self._heartbeat_task: asyncio.Task[None] | None = None
         self._error: Exception | None = None
-        # Maps a worker's name at the lighthouse to its EVERSTEP_WORKER, if `worker_started` was
-        # given a pid.
+        # If `worker_started` was given a pid, the lighthouse calls the worker "NAME:PID". This maps
+        # that to NAME, the worker's EVERSTEP_WORKER, which the agent uses.
         self._local_names: dict[str, str] = {}
         # This is None while a link is open, and before the first one.
         self._link_lost_at: float | None = None
@@ -157,12 +157,11 @@ class NodeClient:
             has_warned = False
             while True:
                 self._raise_if_refused()
-                if self._machine.stage is NodeStage.IDLE:
-                    self._raise_if_closed()
                 if self._machine.stage is NodeStage.MEMBER:
                     assert self._machine.last is not None
                     return self._machine.last
                 if self._machine.stage is NodeStage.IDLE:
+                    self._raise_if_closed()
                     # A round formed and ended again before this thread woke up.
                     self._send(self._machine.join())
                 round_to_host = self._machine.round_to_host
@@ -280,6 +279,11 @@ class NodeClient:
     def is_open(self) -> bool:
         """True if the link to the lighthouse is open."""
         return self._client.is_open
+
+    @property
+    def link_address(self) -> str:
+        """This host's address on the link that was opened last. It is "" before the first link."""
+        return self._client.local_host
 
     @property
     def waiting(self) -> int:
@@ -473,8 +477,3 @@ class NodeClient:
         closed = self._machine.closed
         if closed is not None:
             raise RendezvousEnded(closed.reason, was_spare=closed.was_spare)
-
-    @property
-    def link_address(self) -> str:
-        """This host's address on the link that was opened last. It is "" before the first link."""
-        return self._client.local_host

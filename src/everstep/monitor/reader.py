@@ -205,8 +205,10 @@ class Monitor:
         with self._lock:
             now = time.monotonic()
             deliveries = self._read_pipe()
-            # A rank that aborted its restartable function on request is watched like a new process.
-            for rank in self._terminator.tick(now):
+            # A hung rank is not killed if it aborts its `es.restartable` function in time. It is
+            # then watched like a new process.
+            spared_ranks = self._terminator.tick(now)
+            for rank in spared_ranks:
                 self._judge.watch(rank, now, now)
             views = {rank: self._ranks[rank].view() for rank in self._judge.due(now)}
             findings = self._judge.receive(views, now)

@@ -15,9 +15,10 @@ class Recipe:
     arguments: tuple[str, ...]
 
     def make(self) -> Any:
+        """Run the file, and return an instance of its class `Plain`."""
         import torch
 
-        # Several of them train side by side, one on each core.
+        # Several processes train side by side, each with its own `Plain` and on one core.
         torch.set_num_threads(1)
         sys.path.insert(0, str(self.file.parent))
         return runpy.run_path(str(self.file))["Plain"](list(self.arguments))

@@ -78,9 +78,10 @@ class Append(msgspec.Struct, frozen=True, tag="append"):
 
 
 class Appended(msgspec.Struct, frozen=True, tag="appended"):
-    """The answer to Append, with the index of the sender's entry, or 0 if that predates `term`."""
+    """The answer to Append."""
 
     term: int
+    # The index of the sender's newest entry, or 0 if the entry is from an earlier term.
     index: int
 
 

@@ -33,7 +33,7 @@ def judge_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool)
     """Judge after a heartbeat whether leavers have waited too long for this member's first steps.
 
     A member that is fetching the state may be the only one to have it once the leavers are gone.
-    So its recovery is cut short only if the whole job is being stopped.
+    So its recovery is cut short only if the whole job is being stopped (`is_stopped`).
     """
     newcomer_beat = newcomer.heartbeat
     # Once a process is warmed up, the usual limit for a hang applies to it (progress.py).
@@ -46,6 +46,7 @@ def judge_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool)
     for leaver in _sampled_leavers(state):
         leaver_beat = leaver.heartbeat
         # A leaver counts only if it started before the newcomer, and so has made more steps.
+        # One step more proves nothing, since the two heartbeats were not sent at the same moment.
         is_older = leaver_beat.steps > newcomer_beat.steps + 1
         is_waiting = leaver_beat.activity is Activity.WAITING
         if is_older and is_waiting and leaver_beat.activity_s >= limit_s:
