@@ -83,7 +83,7 @@ def _cells_of(group: Mapping[str, Any], at: float) -> tuple[str, ...]:
     name = group["name"] or "all workers"
     in_state_for = span(at - group["since"])
     step = f"{group['step']:,}" if group["step"] is not None else ""
-    # With `--max-restarts auto` there is no maximum.
+    # Without a maximum, as with `--max-restarts auto`, the count stands alone and 0 is left blank.
     restarts = str(group["restarts"] or "")
     if group["restarts_max"]:
         restarts = f"{group['restarts']}/{group['restarts_max']}"
@@ -135,6 +135,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
         started_at = summary.get("started_at")
         has_goodput = summary["goodput"] is not None
         has_steps = summary["step_s_ago"] is not None
+        has_measured_time = bool(summary.get("wall_s"))
         rows.append(
             (
                 summary["job"],
@@ -142,7 +143,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
                 summary.get("headline") or summary["state"].upper(),
                 f"{summary['step']:,}" if has_steps else "",
                 f"{100 * summary['goodput']:.1f}%" if has_goodput else "",
-                explanation.exact_span(summary["lost_s"]) if summary.get("wall_s") else "",
+                explanation.exact_span(summary["lost_s"]) if has_measured_time else "",
                 summary.get("script", ""),
             )
         )

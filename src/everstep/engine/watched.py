@@ -131,8 +131,8 @@ class Layout:
 
     def __init__(self, watched: Sequence[Watched], parts_max: int, host: str) -> None:
         self.watched = tuple(watched)
-        # These texts and their digest are equal on members that compare the same parts. `within` is
-        # comparison.py's name for `parts_max`: all weights are compared within that many steps.
+        # These texts and their digest are equal on members that compare the same parts. The first
+        # says that all weights are compared within `parts_max` steps.
         self.texts = (f"within={parts_max}", *map(str, watched))
         self.digest = xxhash.xxh3_64_intdigest("\n".join(self.texts).encode())
         self._values = [local_values(each.parameter) for each in watched]
@@ -400,6 +400,7 @@ def sum_of(blocks: Sequence[Tensor]) -> Tensor:
         columns = (words.sum(0, dtype=torch.int64) * weights[:_COLUMNS]).sum()
         # Each word is multiplied by (2 * row weight + column weight), an odd number. So changing
         # one word never adds a multiple of 2**64, which would be lost in the overflow.
+        # The factor 3 makes the order of the batches matter, and is odd for the same reason.
         total = total * 3 + rows * 2 + columns
     return total
 

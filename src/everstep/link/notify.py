@@ -102,14 +102,13 @@ class Sender:
 
     def _deliver_with_retries(self, notification: Notification) -> None:
         title = notification.alarm.title
-        for pause_s in (*RETRY_PAUSES_S, None):
-            is_first_try = pause_s == RETRY_PAUSES_S[0]
-            is_last_try = pause_s is None or self._is_closing.is_set()
+        for retries_done, pause_s in enumerate((*RETRY_PAUSES_S, None)):
+            # While the Sender closes, only a first try is repeated, and without the pause.
+            may_retry = pause_s is not None and (retries_done == 0 or not self._is_closing.is_set())
             try:
                 deliver(self._receiver, notification)
             except NotDelivered as error:
-                # A failed first try is repeated even while the Sender closes, without the pause.
-                if error.is_retryable and (is_first_try or not is_last_try):
+                if error.is_retryable and may_retry:
                     self._is_closing.wait(pause_s)
                     continue
                 log.warning("not notified that %s: the receiver of --notify %s", title, error)

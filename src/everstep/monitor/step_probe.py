@@ -75,14 +75,15 @@ class StepProbe:
 
     def _stacks_by_signal(self) -> str:
         """Take the stacks of a worker in which a C call holds the GIL, so that no Python runs."""
-        thread = self._words[page.W_STEP_THREAD]
+        # This is 0 if the worker has no thread for dumps. /proc takes a thread's id like a pid.
+        thread_id = self._words[page.W_STEP_THREAD]
         # Somebody may have stopped the process on purpose, and the signal would continue it.
-        if not thread or process(thread).state in _STOPPED_STATES:
+        if not thread_id or process(thread_id).state in _STOPPED_STATES:
             return ""
         # Send the signal to the worker's "everstep-stacks" thread, so that it does not interrupt
         # the C call on another thread.
         (stacks,) = dump_all(
-            [StackSource(thread, self._page_fd)], time.monotonic() + SIGNAL_DUMP_TIMEOUT_S
+            [StackSource(thread_id, self._page_fd)], time.monotonic() + SIGNAL_DUMP_TIMEOUT_S
         )
         return stacks
 

@@ -109,12 +109,16 @@ class Snapshot:
         return [memory_of(part) for part in self._gpu_copier.in_host_memory(self._parts(index))]
 
     def _parts(self, index: int, max_bytes: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
-        """Return a chunk's first `max_bytes` bytes as flat uint8 views, on the CPU or the GPU."""
+        """Return a chunk's first `max_bytes` bytes as flat uint8 views, on the CPU or the GPU.
+
+        A *part* is a tensor with the bytes of one *piece*, the chunk's range in one region.
+        """
         parts = []
+        bytes_left = max_bytes
         for region, low, high in self.chunks.pieces(index):
-            if max_bytes > 0:
-                parts.append(self._regions[region][low : min(high, low + max_bytes)])
-                max_bytes -= high - low
+            if bytes_left > 0:
+                parts.append(self._regions[region][low : min(high, low + bytes_left)])
+                bytes_left -= high - low
         return parts
 
     def digest(self, index: int) -> bytes:

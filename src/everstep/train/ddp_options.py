@@ -29,7 +29,7 @@ _IGNORED = (
     "check_reduction",
 )
 _SUPPORTED = ("broadcast_buffers", "forward_sync_buffers", "init_sync", "device_ids")
-# Each option has its remedy. None, and a process group of all members, are accepted all the same.
+# Maps each option to its remedy. It is accepted if its value is None or a group of all members.
 _REFUSED = {
     "mixed_precision": "leave it out, and run the forward pass within torch.autocast(...)",
     "device_mesh": "leave it out. The gradients are averaged over all replica groups",
@@ -61,7 +61,7 @@ def parse_options(options: Mapping[str, Any], module: torch.nn.Module) -> DdpOpt
         if options.get(name) is not None and not _spans_all_members(options[name]):
             raise ConfigError(f"es.DistributedDataParallel cannot take this {name}: {remedy}")
 
-    # torch has two options for buffers. Only the older one also controls the initial broadcast.
+    # torch has two options for buffers. If both are given, the newer one counts.
     older = options.get("broadcast_buffers")
     newer = options.get("forward_sync_buffers")
     if newer is not None:
@@ -70,11 +70,13 @@ def parse_options(options: Mapping[str, Any], module: torch.nn.Module) -> DdpOpt
         shares_buffers = bool(older)
     else:
         shares_buffers = True
+    # Only the older option, when it counts, also turns off the initial broadcast of the buffers.
+    skips_initial_buffers = newer is None and not shares_buffers
     init_sync = bool(options.get("init_sync", True))
     return DdpOptions(
         shares_buffers=shares_buffers,
         shares_initial_parameters=init_sync,
-        shares_initial_buffers=init_sync and (shares_buffers or newer is not None),
+        shares_initial_buffers=init_sync and not skips_initial_buffers,
         input_device=_input_device(options.get("device_ids"), module),
     )
 

@@ -27,6 +27,7 @@ class Successor(LighthouseMachine):
             # its member keeps the long wait.
             if workers and all(workers):
                 self._unconfirmed_workers |= dict.fromkeys(workers, member)
+                # The member counts as without an agent until all its workers are reported.
                 self._workers.without_agent.add(member)
                 state.expect_back(member, now + self._config.heartbeat_timeout_s)
         return out

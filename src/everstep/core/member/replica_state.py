@@ -178,7 +178,7 @@ class ReplicaState:
         # The entry that extends the lineage if the step commits. It is fixed with the vote.
         self.tag: LineageEntry | None = None
         # A vote that has ended, but showed that the weights differ. Its outcome is applied only
-        # after the comparison.
+        # after the members have worked out whose weights differ (the move Compare).
         self.deferred_vote: VoteEnded | None = None
         # The reason for this group's latest vote of no. On a leader it may be a follower's reason.
         self.objection = ""
@@ -291,7 +291,9 @@ class ReplicaState:
         )
         # Some members have entered this quorum without state, and no step has committed since.
         awaits_joiners = (
-            self.plan is not None and self.plan.source_of and self.plan.lineage.step == self.step
+            self.plan is not None
+            and len(self.plan.source_of) > 0  # one entry for each rank without state
+            and self.plan.lineage.step == self.step
         )
         if is_below_minimum or awaits_joiners:
             return Account.WAITING
@@ -432,6 +434,7 @@ class ReplicaState:
         if self.is_in_doubt:
             return Wait("a collective failed; the lighthouse decides")
         if not self.is_settled:
+            # The barrier yields the plan. After it, only a member without a lineage must recover.
             if self.plan is None or self.lineage is not None:
                 return Build(self.quorum, self._claim())
             rank = self.quorum.rank_of(self.member)
@@ -465,15 +468,17 @@ class ReplicaState:
         return len(quorum.members) - len(self.partial) < self.min_replicas
 
     def _move_to_vote(self, quorum: Quorum) -> Move:
-        is_below_minimum = self._is_below_minimum(quorum)
-        if is_below_minimum and self.vote is None and not self._proposals and not self.is_relieved:
+        # A vote that is cast again after a failure keeps its first value, however few are left.
+        is_first_vote = self.vote is None
+        lacks_members = is_first_vote and self._is_below_minimum(quorum)
+        if lacks_members and not self._proposals and not self.is_relieved:
             return Wait(
                 f"{len(self.whole_members)} replica groups are fewer than "
                 f"min_replicas={self.min_replicas}"
             )
         # A quorum below `min_replicas` cannot commit, but votes no if a new quorum is proposed. The
         # vote lets the joiners in, since a proposal is adopted even if the step aborts (T4).
-        return Vote(quorum, must_be_no=is_below_minimum and self.vote is None)
+        return Vote(quorum, must_be_no=lacks_members)
 
     @property
     def attempt_id(self) -> AttemptId:
@@ -506,7 +511,7 @@ class ReplicaState:
             self.whole_members,
             self.member,
             partial=self.partial,
-            donors=self.plan.partial,
+            donors=self.plan.partial,  # maps each partial member's rank to its donor's
             quorum_id=quorum.id,
             rank=rank,
             partial_members=tuple(quorum.member_ids[each] for each in self.partial),
@@ -574,7 +579,7 @@ class ReplicaState:
         return out
 
     def _abort_collectives(self) -> list[Effect]:
-        """Abort this member's collectives when it leaves, since one may have no timeout."""
+        """Abort this member's collectives when it leaves the job, since one may have no timeout."""
         return [Sever(self.quorum.id)] if self.quorum is not None else []
 
     def _enter(self, quorum: Quorum) -> None:
