@@ -58,7 +58,9 @@ def note_batch(indices: Iterable[Any], dataset_size: int) -> None:
 class Vote(NamedTuple):
     """What a worker knows of the step that it is about to make."""
 
+    # The step's number, or None if the probe was not told it.
     number: int | None = None
+    # How many groups contribute to the step.
     groups: int = 1
     is_committed: bool = True
     # False while the worker contributes nothing: it runs along, or was left out of the quorum.
@@ -115,8 +117,8 @@ class Probe:
         decide = engine.Engine.decide
 
         @functools.wraps(decide)
-        def watched_decide(self: Any, objection: str = "", **options: Any) -> Any:
-            result = decide(self, objection, **options)
+        def watched_decide(instance: Any, objection: str = "", **options: Any) -> Any:
+            result = decide(instance, objection, **options)
             # An objection means that the script skips the update on purpose, as a GradScaler does.
             # That is not recorded as an aborted step.
             if not objection:

@@ -44,7 +44,8 @@ class JobTimes:
         now = time.monotonic()
         if self._stopwatch is not None:
             took_s = now - self._stepped_at[-1] if self._stepped_at else 0.0
-            # `full_pace` measures the speed of the steps made by the most groups seen so far.
+            # `full_pace` is the job's speed with all of its groups. `after` adds this step to it,
+            # unless an earlier step was made by more groups.
             self._stopwatch.full_pace = self._stopwatch.full_pace.after(groups, took_s)
         self._stepped_at.append(now)
         # `began_at` is 0 until the job's first step has been added.
@@ -83,7 +84,7 @@ class JobTimes:
         """Begin the job's time with its first step. The start-up does not count as lost time."""
         spent = self._spent_now()
         first_step = Spent(training_ms=spent.training_ms - self._spent_at_update.training_ms)
-        self._time = JobTime().after(Spent(), first_step, 1.0, time.time())
+        self._time = JobTime().after(before=Spent(), current=first_step, share=1.0, at=time.time())
         self._spent_at_update = spent
 
     def _add_new_time(self) -> None:

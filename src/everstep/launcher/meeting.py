@@ -93,9 +93,9 @@ def where_to_meet(options: ParsedOptions, node_rank: int | None, machine: Machin
         return meeting
     assert meeting.lighthouse is not None
     endpoints = (meeting.lighthouse.removeprefix("http://"), *others)
-    is_host = FLAG.parse(options.rdzv_conf.get("is_host") or "1", "--rdzv-conf is_host")
+    may_host = FLAG.parse(options.rdzv_conf.get("is_host") or "1", "--rdzv-conf is_host")
     own_endpoints = [endpoints[0]] if meeting.hosts_lighthouse else []
-    if is_host:
+    if may_host:
         own_endpoints += [other for other in others if machine.is_here(host_and_port(other)[0])]
     return replace(
         meeting,
@@ -126,6 +126,7 @@ def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failove
         return Failover.OFF
     if has_several_endpoints:
         return Failover.ON
+    # `has_groups` means groups that are given by number or name, and is false with `auto`.
     if options.has_groups or options.max_nodes < FAILOVER_NODES_MIN:
         return Failover.OFF
     return Failover.ON if options.replica_groups == AUTO else Failover.IF_REGROUPED

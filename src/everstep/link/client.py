@@ -111,7 +111,7 @@ class LinkClient(Generic[MessageT]):
         self._last_message_was_refusal = False
         self._opened_or_gave_up = threading.Event()
         self._error: Exception | None = None
-        self._last_reason = ""
+        self._why_no_link = ""
         self._warn_of_loss_at: float | None = None
         self._has_warned_of_loss = False
         self._thread: threading.Thread | None = None
@@ -236,6 +236,8 @@ class LinkClient(Generic[MessageT]):
     async def _keep_connected(self) -> None:
         """Connect, and reconnect whenever the link ends. This raises only before the first link."""
         give_up_at = time.monotonic() + self._target.connect_timeout_s
+        # Before the first link, attempts and pauses are cut short at this time. It is first the
+        # time for the warning, and after that `give_up_at`.
         warn_at = min(give_up_at, time.monotonic() + WARN_AFTER_S)
         backoff_s = RETRY_FIRST_S
         backoff_max_s = RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
@@ -388,7 +390,7 @@ class LinkClient(Generic[MessageT]):
         self._wake_writer.clear()
         self._has_ever_opened = True
         self._last_message_was_refusal = False
-        self._last_reason = ""
+        self._why_no_link = ""
         self._warn_of_loss_at = None
         if self._has_warned_of_loss:
             self._has_warned_of_loss = False
@@ -419,10 +421,10 @@ class LinkClient(Generic[MessageT]):
         """Log why there is no link. Warn once if a lost link stays down for WARN_AFTER_S."""
         if self._is_stopping:
             return
-        if reason != self._last_reason:
+        if reason != self._why_no_link:
             level = logging.WARNING if is_warning else logging.DEBUG
             log.log(level, "not connected to the lighthouse at %s: %s", self._target.url, reason)
-        self._last_reason = reason
+        self._why_no_link = reason
         if self._warn_of_loss_at is not None and time.monotonic() >= self._warn_of_loss_at:
             self._warn_of_loss_at = None
             self._has_warned_of_loss = True
@@ -435,7 +437,7 @@ class LinkClient(Generic[MessageT]):
 
     def _unreachable_message(self, how_long: str) -> str:
         return (
-            f"no lighthouse at {self._target.url} {how_long} ({self._last_reason}): "
+            f"no lighthouse at {self._target.url} {how_long} ({self._why_no_link}): "
             f"start one with `everstep lighthouse`, or correct {self._target.named_by}"
         )
 

@@ -163,13 +163,17 @@ class Pieces(Arrival):
         - `tracks_changes`: if True, our bytes are compared with the donor's before they are
           overwritten, to fill `changed` and `repairs`.
         """
+        # For each of the donor's regions, Arrival keeps the memory that receives it in `_regions`,
+        # and our own region of the same layout, or None, in `_local_regions`. It looks those up in
+        # `_local_by_layout`. Its `_staging` copies to the GPU, and is None without a GPU tensor.
         super().__init__(local_state, in_place=True)
         self._local_by_layout.update(reusable_regions or {})
         self._roles = roles
         self._choose = choose
         self._must_fit = must_fit
         self._tracks_changes = tracks_changes
-        self._tensors: list[TensorsOfRegion] = []
+        # For each region, the manifest's descriptions of the tensors in it.
+        self._tensor_nodes: list[TensorsOfRegion] = []
         self._receive_buffers: dict[int, torch.Tensor] = {}
         # The names in the donor's state that this member's script has not registered.
         self.unknown_parts: list[str] = []
@@ -187,7 +191,7 @@ class Pieces(Arrival):
     def begin(self, manifest: bytes | bytearray | Manifest) -> None:
         super().begin(manifest)
         assert self._manifest is not None
-        self._tensors = tensors_by_region(self._manifest)
+        self._tensor_nodes = tensors_by_region(self._manifest)
 
     def _check(self, peer_state: Mapping[str, object]) -> None:
         # A donor that cannot send its state sends `{REFUSAL: reason}` instead.
@@ -266,7 +270,9 @@ class Pieces(Arrival):
     def name_of(self, index: int) -> ChunkName:
         pieces = self.chunks.pieces(index)
         # Tied tensors share a region, and the first of them gives it its name.
-        return tuple((self._tensors[region][0].path, low, high) for region, low, high in pieces)
+        return tuple(
+            (self._tensor_nodes[region][0].path, low, high) for region, low, high in pieces
+        )
 
     def is_bulk(self, index: int) -> bool:
         """Return whether all of the chunk's tensors are large, and are received in place.
@@ -312,7 +318,7 @@ class Pieces(Arrival):
         return {
             tensors: region
             for tensors, region, local in zip(
-                self._tensors, self._regions, self._local_regions, strict=True
+                self._tensor_nodes, self._regions, self._local_regions, strict=True
             )
             if region is not local
         }
@@ -340,7 +346,7 @@ class Pieces(Arrival):
         # If no module or optimizer is known, any large tensor may be a weight.
         may_be_weight = not self._roles and len(self._regions[region]) > SMALL_BYTES
         if not is_new and (may_be_weight or self._role_of(region).is_weight):
-            node = self._tensors[region][0]
+            node = self._tensor_nodes[region][0]
             self.repairs.append(Repair(node.path, _roundings(local, received, DTYPES[node.dtype])))
 
 

@@ -67,7 +67,9 @@ class Strangers:
         # The operator started a new history while absent groups might still have held state.
         # That state stays given up until the job ends.
         self._given_up_unseen: _UnseenState | None = None
-        self._has_operator_given_up = False
+        # `state.is_state_given_up` may also come from the journal. This flag says that the
+        # operator gave the order to this very process, so it covers unknown quorums too.
+        self._was_told_to_give_up = False
         self._last_checked_quorum: QuorumId | None = None
         # The text that asks the operator to choose is cached while the groups of each rival state
         # stay the same, even though the steps in it get out of date.
@@ -85,8 +87,10 @@ class Strangers:
             if self._given_up_unseen is not None:
                 self._given_up_unseen.started_anew.add(hello.report.member.replica_id)
             out = self._drop_record_if_outdated(hello, None, now) + self._miss_peers_of(hello, now)
+            # This comes last, since it makes the Hello's quorum id count as seen.
             self._advance_ids_past(hello)
             return None, out
+        # `gone` has the groups that certainly hold no state, and this one does hold some.
         state.gone.pop(hello.report.member.replica_id, None)
         verdict = self._judge_state(hello, branch, now)
         self._advance_ids_past(hello)
@@ -136,7 +140,7 @@ class Strangers:
         if any(obsolete.continues(branch) for obsolete in state.obsolete_branches):
             return True
         is_known = state.has_issued(hello.lighthouse, branch.newest)
-        if state.is_state_given_up and (is_known or self._has_operator_given_up):
+        if state.is_state_given_up and (is_known or self._was_told_to_give_up):
             return True
         if not is_known:
             unseen = self._given_up_unseen
@@ -186,19 +190,19 @@ class Strangers:
         served = state.served
         if served is None or hello.lighthouse != state.lighthouse:
             return []
-        is_further = (
+        has_later_state = (
             branch is not None
             and branch.continues(served)
             and not state.has_issued(hello.lighthouse, branch.newest)
         )
-        # Even a process without state may have heard of a later quorum. `has_passed` only compares
-        # quorum ids, so the branch needs no history.
-        knows_more = (
+        # Even a process without state may have heard of a later quorum. `has_passed` only looks at
+        # quorum ids (`gaps` are ranges of skipped ones), so the branch needs no history.
+        knows_later_quorum = (
             newest is not None
             and self._names_unknown_quorum(hello)
             and Branch(hello.lighthouse, "", newest, hello.gaps).has_passed(served.newest)
         )
-        if not is_further and not knows_more:
+        if not has_later_state and not knows_later_quorum:
             return []
         why = f"{hello.report.member} knows quorum {newest}, which the journal never had"
         for member in state.known_members:
@@ -235,11 +239,12 @@ class Strangers:
         """
         state = self._state
         newest = hello.report.newest or QuorumId(0, 0)
-        is_ours = hello.lighthouse == state.lighthouse
-        if is_ours:
+        # Ids from another record may clash with any id of our epoch, so they are compared with 0.
+        is_our_record = hello.lighthouse == state.lighthouse
+        if is_our_record:
             state.highest_id_seen = max(state.highest_id_seen, newest)
-        is_ahead = newest > QuorumId(state.epoch, state.seq if is_ours else 0)
-        rounds = state.rounds_opened if is_ours else 0
+        is_ahead = newest > QuorumId(state.epoch, state.seq if is_our_record else 0)
+        rounds = state.rounds_opened if is_our_record else 0
         if is_ahead or (hello.round.epoch, hello.round.n) > (state.epoch, rounds):
             state.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
 
@@ -335,10 +340,10 @@ class Strangers:
             )
             return None, way_out.waiting(state, now) or reason
         came_at = min(stranger.came_at for stranger in strangers)
-        was_left_out = state.has_issued(branch.lighthouse, branch.newest)
-        if was_left_out and not state.joiners and now < came_at + state.config.join_timeout_s:
+        is_in_record = state.has_issued(branch.lighthouse, branch.newest)
+        if is_in_record and not state.joiners and now < came_at + state.config.join_timeout_s:
             return None, "the lighthouse waits, as a restarted group may bring a later checkpoint"
-        if not was_left_out and self._may_newer_state_come(quorum, now):
+        if not is_in_record and self._may_newer_state_come(quorum, now):
             reason = "the lighthouse has lost its record; a group with newer state may yet connect"
             return None, reason
         return branch, ""
@@ -419,7 +424,8 @@ class Strangers:
         holders = list(state.holders())
         step = max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders)
         names = [peer.member.replica_id for peer in holders]
-        # If a member and a stranger share a name, `keep` picks the stranger, so omit the member.
+        # `keep` takes a name that a member and a stranger share to mean the stranger. So the
+        # served state is not offered under such a name.
         rivals = [Rival([name for name in names if name not in state.strangers], step)]
         for branch in self._newest_branches(here):
             reports = [s.hello.report for s in here if s.branch == branch]
@@ -482,7 +488,7 @@ class Strangers:
     def give_all_up(self) -> None:
         """Mark all existing state as obsolete, since the operator starts a new history."""
         state = self._state
-        self._has_operator_given_up = True
+        self._was_told_to_give_up = True
         if state.are_holders_unknown or state.missed:
             self._given_up_unseen = _UnseenState(
                 missed=None if state.are_holders_unknown else frozenset(state.missed),
