@@ -79,8 +79,8 @@ class Strikes:
 
     def _wait_until_due(self, planned: Planned) -> None:
         job = self._job
-        steps, fraction_of_step = divmod(planned.after_steps, 1)
-        job.until_steps(int(steps))
+        more_steps, fraction_of_step = divmod(planned.after_steps, 1)
+        job.until_steps(count=int(more_steps))
         if planned.kind == "damage":
             self._wait_for_checkpoints()
         # The job may have lost a worker by itself, and the victim has to be alive.
@@ -94,7 +94,7 @@ class Strikes:
         last_step = job.steps_seen + SAVE_INTERVALS_MAX * job.plan.save_every
         while job.steps_seen < last_step:
             files = self._storage.large_files()
-            job.until_steps(QUIET_STEPS)
+            job.until_steps(count=QUIET_STEPS)
             is_quiet = files == self._storage.large_files()
             if is_quiet and self._storage.count_saves(since=self._suspect_until) >= 2:
                 return
@@ -138,7 +138,7 @@ class Strikes:
         job = self._job
         pid = job.worker_pid(node, planned.local_rank)
         order = job.send_order(pid, f"lag {LAG_STEPS * job.step_s}")
-        job.until_steps(SLOW_STEPS)
+        job.until_steps(count=SLOW_STEPS)
         order.unlink()
 
     # ---- nodes and the network
@@ -174,7 +174,7 @@ class Strikes:
         break_disk = storage.refuse_writes if planned.disk_is_read_only else storage.fill
         # `break_disk` returns False if a write gets in its way, and `until` then calls it again.
         job.until(break_disk, "a moment when no checkpoint is being written")
-        job.until_steps(job.plan.save_every + QUIET_STEPS)
+        job.until_steps(count=job.plan.save_every + QUIET_STEPS)
         # A save may be tried again for some seconds.
         job.pause(planned.outage_s)
         job.until(storage.repair, "the disk to be repaired")

@@ -56,8 +56,8 @@ def _check_lighthouse(target: LinkTarget) -> Iterator[Finding]:
     try:
         their_version = lighthouse_status(target)["protocol_version"]
     except (LighthouseUnreachable, LighthouseRefused, ConfigError) as error:
-        port = urlsplit(target.urls[0]).port
-        remedy = f"start `everstep lighthouse` there, or open port {port} to this machine"
+        their_port = urlsplit(target.urls[0]).port
+        remedy = f"start `everstep lighthouse` there, or open port {their_port} to this machine"
         if not isinstance(error, LighthouseUnreachable):
             remedy = "give this machine the lighthouse's token file: EVERSTEP_TOKEN_FILE"
         yield Finding("lighthouse", str(error), remedy, is_fatal=True, subject=Subject.LIGHTHOUSE)

@@ -163,13 +163,21 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         An epoch ends when its samples are used up. How many steps that takes depends on which
         groups are there.
         """
-        epochs, _, examples, samples, batch_size, _, max_steps = original(args, loader)
+        epochs, _, dataset_size, samples_in_run, batch_size, _, max_steps = original(args, loader)
         # Multiply by the number of processes that train when all groups are there.
         batch_size *= announced_workers(self.manager)
         if args.max_steps > 0:
             epochs = math.ceil(max_steps * batch_size / len(loader.dataset))
         steps_per_epoch = batches_per_epoch = sys.maxsize
-        return epochs, steps_per_epoch, examples, samples, batch_size, batches_per_epoch, max_steps
+        return (
+            epochs,
+            steps_per_epoch,
+            dataset_size,
+            samples_in_run,
+            batch_size,
+            batches_per_epoch,
+            max_steps,
+        )
 
     def create_scheduler(
         self, original: Callable[..., Any], num_training_steps: int, optimizer: Any = None
@@ -253,8 +261,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             args.eval_on_start = False
         self._trainer._globalstep_last_logged = state.global_step
         self._trainer._initial_global_step = state.global_step
-        self._has_opened_loggers = bool(self.manager.is_main)
-        self._set_trainer_main(self._has_opened_loggers)
+        is_main = bool(self.manager.is_main)
+        # In the main process, `original` opens the loggers, so `_set_trainer_main` must not.
+        self._has_opened_loggers = is_main
+        self._set_trainer_main(is_main)
         return original(args, state, control)
 
     def on_optimizer_step(self, original: Callable[..., Any], *args: Any) -> Any:
@@ -382,11 +392,13 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
         The trainer itself would write nothing then. `state` is None if other groups go on.
         """
+        if state is None:
+            return
         is_wanted = (
             self._trainer.args.save_strategy != "no"
             and self._trainer.state.global_step > self._saved_step
         )
-        if state is not None and self.is_main and is_wanted and not self._is_done:
+        if self.is_main and is_wanted and not self._is_done:
             # As a side effect, `state()` rewinds the scheduler to the last committed step.
             state()
             self._original_save_checkpoint(self._trainer.model, None)

@@ -33,6 +33,8 @@ class LongWait:
     quorum_id: QuorumId
     since: float
     waited_s: float
+    # The first probe is due after a wait of this length. A host then gets as long to answer, but
+    # at least PROBE_TIMEOUT_MIN_S.
     probe_after_s: float
     # The rank of this group in the quorum. In this file, each rank is a whole replica group.
     rank: int

@@ -169,9 +169,9 @@ class Chunks:
         position = bisect.bisect_right(self._region_starts, begin) - 1
         while begin < end:
             region_start, region_end = self._region_starts[position : position + 2]
-            high = min(region_end, end)
-            yield self._regions[position], begin - region_start, high - region_start
-            begin = high
+            piece_end = min(region_end, end)
+            yield self._regions[position], begin - region_start, piece_end - region_start
+            begin = piece_end
             position += 1
 
 

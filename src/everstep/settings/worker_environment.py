@@ -58,6 +58,7 @@ def show_once_steps_file() -> str:
 
     Return "" unless the agent wants repeated tracebacks hidden.
     """
+    # Tracebacks are hidden only before the worker's first step, and this file shows its steps.
     is_wanted = os.environ.get("EVERSTEP_SHOW_ONCE") == "1"
     return os.environ.get("EVERSTEP_STEPS_FILE", "") if is_wanted else ""
 

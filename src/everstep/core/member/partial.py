@@ -16,7 +16,7 @@ import collections
 import dataclasses
 import enum
 
-# A group stays out after this many setbacks of one kind.
+# A group stays out after this many setbacks of one kind. Those of the kind LATE have no limit.
 SETBACKS_MAX = 3
 # The first steps of a process are cold: they import, allocate and compile.
 COLD_STEPS = 2
@@ -62,7 +62,7 @@ class Setbacks:
     """The setbacks of one process since it last held the state."""
 
     _counts: collections.Counter[Setback] = dataclasses.field(default_factory=collections.Counter)
-    # Once the group has given up, this says why.
+    # The reason why the group stays out, or "" while it still tries to join.
     stays_out_for: str = ""
 
     def note(self, setback: Setback, detail: str) -> None:

@@ -21,7 +21,7 @@ STEPS_WARM_UP = 3
 # `longest_s` shrinks by this factor after each stretch of computing. So one slow step is forgotten
 # after a few hundred steps.
 LONGEST_DECAY = 0.99
-# `pace_s` is computed from this many of the last steps.
+# The longest stretch of computing is kept for each of this many recent steps.
 STEPS_RECENT = 8
 SECTION_CHARS_MAX = 64
 # The maximum number of names in the breakdown of the script's time (`computed_ms`).
@@ -38,7 +38,7 @@ class Stopwatch:
     doing: tuple[Activity, float] = (Activity.STARTING, 0.0)
     # How many steps have committed in this process. The member's state machine counts them.
     steps: int = 0
-    # The longest time that the script has lately computed without waiting for other members.
+    # The longest stretch of computing since the warm-up steps. It decays by LONGEST_DECAY.
     longest_s: float = 0.0
     # This process's total time in each *account*, such as training, recovering or waiting.
     ledger: Ledger = dataclasses.field(default_factory=Ledger)
@@ -53,7 +53,8 @@ class Stopwatch:
     _sections: tuple[str, ...] = ()
     # A section was open during the current stretch of computing, so its duration is not typical.
     _had_section: bool = False
-    # The longest stretch of computing in the current step, and in each recent step.
+    # The longest stretch of computing in the current step, and in each recent step. Unlike
+    # `longest_s`, these include the warm-up steps, and do not decay.
     _longest_in_step_s: float = 0.0
     _recent_longest_s: tuple[float, ...] = ()
     # When the last pause of the whole process ended, and how long it was.

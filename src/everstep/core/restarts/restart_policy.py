@@ -146,8 +146,9 @@ class _Group(msgspec.Struct):
     alive: dict[int, None] = {}
     # This many workers have failed before they were told to end.
     failures: int = 0
-    # The most steps that one worker has committed, and the furthest step that one has reached.
+    # The most steps that one worker has committed during this start.
     steps: int = 0
+    # The number of the latest of those steps, counted from the job's first step, or 0 if unknown.
     reached: int = 0
     is_killed: bool = False
     # A worker has ended because the group was drained or sent away.
@@ -381,9 +382,10 @@ class RestartMachine:
                 ReportFailure(group.name, why, "no restart while enough nodes are healthy"),
                 ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
+        # A job without replica groups runs as one group, whose name is "".
+        is_replica_group = group.name != ""
         # The budget gives up a group that keeps raising the same exception before its first step. A
         # script without an es.Manager never reports a step, so its exceptions must not be counted.
-        is_replica_group = group.name != ""
         counts_steps = is_replica_group or gone.steps is not None
         return self._ask_budget(group, why, now, gone.raised if counts_steps else "")
 
@@ -529,7 +531,7 @@ class RestartMachine:
         self, group: _Group, code: int, why: str, then: str, now: float, *, ends_job: bool = False
     ) -> list[RestartAction]:
         """Tell everybody of the failure, and end the groups that it affects, on all their nodes."""
-        # A nonzero code ends the whole job, unless another group has committed a step.
+        # A nonzero `ends_with` ends the whole job, unless another group has committed a step.
         ends_with = code if ends_job else 0
         actions: list[RestartAction] = [
             ReportFailure(group.name, why, then, ends_with, is_before_first_step=not group.steps)

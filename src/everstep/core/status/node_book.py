@@ -189,8 +189,9 @@ class NodeBook:
         group = self._groups.get(name)
         if group is None or not group.ended_on:
             return []
-        links = {node.spec.node_id: link for link, node in self._nodes.items()}
-        return [links[node_id] for node_id in group.ended_on if node_id in links]
+        # This group's own links are closed, so return those that the agents have for other groups.
+        open_links = {node.spec.node_id: link for link, node in self._nodes.items()}
+        return [open_links[node_id] for node_id in group.ended_on if node_id in open_links]
 
     def link_of_hung(self, link: int, now: float) -> tuple[str, int] | None:
         """If this link's group hangs, return its name and the link of the node that is to blame.
@@ -238,14 +239,14 @@ class NodeBook:
         fresh = {link: self._fresh_news(link, now) for link in group.links}
         news_by_link = {link: news for link, news in fresh.items() if news is not None}
         stalls = {link: news.stall for link, news in news_by_link.items() if news.stall is not None}
+        has_several_nodes = len(group.links) > 1
+        stall = self._group_stall(stalls, has_several_nodes=has_several_nodes) if stalls else None
         ended = group.ended if not group.links else None
         return {
             "command": group.launched.command,
             "can_restart": bool(group.links) or not alive.isdisjoint(group.ended_on),
             "step": max((news.steps for news in news_by_link.values()), default=None),
-            "stall": self._group_stall(stalls, has_several_nodes=len(group.links) > 1)
-            if stalls
-            else None,
+            "stall": stall,
             "exit_code": ended.exit_code if ended is not None else None,
             "why": ended.why if ended is not None else "",
         }
