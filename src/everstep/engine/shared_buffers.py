@@ -79,7 +79,8 @@ class _Step:
     # Whether the next pass broadcasts. It is False after a pass within `no_sync()`.
     sends_next: bool = True
     has_sent: bool = False
-    kept: _Kept | None = None
+    # This is taken for the step's own vote, and is used only if the step commits.
+    to_keep: _Kept | None = None
 
 
 class SharedBuffers:
@@ -95,6 +96,7 @@ class SharedBuffers:
         self.are_shared_at_start = True
 
         self._step = _Step()
+        # This is from the vote of the last committed step.
         self._kept: _Kept | None = None
         # How the script calls the module, as far as this process has seen.
         self._is_wrapper_called = False
@@ -123,9 +125,10 @@ class SharedBuffers:
             self._apply_kept()
             return
         step = self._step
-        own = self._save_for_rollback()
+        just_saved = self._save_for_rollback()
         if step.sends_next:
-            self._send(self.all.snapshot() if own is None else own, copies)
+            own = self.all.snapshot() if just_saved is None else just_saved
+            self._send(own, copies)
         step.sends_next = is_syncing
         self._follows_rollout = False
 
@@ -164,20 +167,21 @@ class SharedBuffers:
         """Broadcast the buffers from rank 0 within this group, and then from the first group."""
         # Each of the two broadcasts may append a snapshot. The last one is written to the module.
         received: list[torch.Tensor] = []
-        groups_snapshot = own
+        this_groups_snapshot = own
         if copies is not None:
-            groups_snapshot = _broadcast_from_rank_0(own, copies)
-            received.append(groups_snapshot)
+            this_groups_snapshot = _broadcast_from_rank_0(own, copies)
+            received.append(this_groups_snapshot)
         if not self._engine.is_alone:
             what = "the buffers for a forward pass"
             self._engine.reduce_optional(
-                Broadcast(groups_snapshot, self._engine.is_first_in, received.append, what)
+                Broadcast(this_groups_snapshot, self._engine.is_first_in, received.append, what)
             )
         if not self._engine.stepper.makes_optional:
             # The broadcast was dropped: the groups turned out to make different forward passes.
             self._apply_kept()
         elif received:
             self._step.has_sent = True
+            # The small buffers got the kept values before the rollout, and retain its changes.
             shared_already = self._small.places if self._follows_rollout else ()
             self.all.write(received[-1], skipped={place.name for place in shared_already})
             if self._kept is not None:
@@ -204,21 +208,21 @@ class SharedBuffers:
             return
         own = buffers.snapshot()
         kept = _Kept(buffers, own, _versions_of(buffers))
-        self._step.kept = kept
-        groups_snapshot = own if copies is None else _broadcast_from_rank_0(own, copies)
+        self._step.to_keep = kept
+        this_groups_snapshot = own if copies is None else _broadcast_from_rank_0(own, copies)
         if is_alone:
-            kept.receive(groups_snapshot)
+            kept.receive(this_groups_snapshot)
         else:
             what = "the buffers at the end of the step"
             self._engine.reduce(
-                Broadcast(groups_snapshot, self._engine.is_first_in, kept.receive, what)
+                Broadcast(this_groups_snapshot, self._engine.is_first_in, kept.receive, what)
             )
 
     def step_decided(self, is_committed: bool) -> None:
         step = self._step
         self._step = _Step()
         if is_committed:
-            self._kept = step.kept
+            self._kept = step.to_keep
         elif step.rollback is not None:
             self.all.write(step.rollback)
             if self._kept is not None:

@@ -77,7 +77,9 @@ def _for_one_group(settings: JobSettings, group: str) -> Advice:
         group_devices = settings.devices[settings.replica_groups.index(group)]
         devices = f"CUDA_VISIBLE_DEVICES={shell_command(','.join(group_devices))} "
     # The code that shows the command inserts options such as `--lighthouse` between these strings.
-    return f"{devices}everstep run ", f" {placement} {other_options}".rstrip()
+    before = f"{devices}everstep run "
+    after = f" {placement} {other_options}".rstrip()
+    return before, after
 
 
 def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]:
@@ -93,7 +95,8 @@ def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]
         if option.is_switch:
             if getattr(settings.options, option.name):
                 words.append(option.flag)
-        # Lists and tables are skipped. They can only come from a file, which the command names too.
+        # Lists and tables are skipped. They can only come from a file. The command names that file
+        # too, unless its option is in `without`.
         elif isinstance(written, str) and written.startswith("-"):
             words.append(f"{option.flag}={written}")
         elif isinstance(written, str):

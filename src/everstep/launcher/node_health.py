@@ -91,6 +91,7 @@ def disk() -> Finding:
     try:
         folder = tempfile.gettempdir()
     except OSError as no_folder:
+        # No folder at all can be written. The error does not say why, so this is always fatal.
         detail = str(no_folder.strerror)
         return Finding("disk", detail, "free space there, or set TMPDIR", is_fatal=True)
     free_mib, error = _probe_free_space(folder)

@@ -46,7 +46,8 @@ if TYPE_CHECKING:
 
 STDOUT = 1
 STDERR = 2
-# The grace period for a fenced worker to write its error file, which shows that it is cleaning up.
+# A worker is *fenced* (killed) if the job has gone on without it. It first gets this long to write
+# its error file, which shows that it is cleaning up.
 FENCE_GRACE_S = 0.2
 # The maximum number of workers whose output `log_ends` returns.
 LOGS_MAX = 16
@@ -93,6 +94,7 @@ class GroupWorkers:
         self._client = client
         self._start = start
         self._round = round_
+        # The rank of this node's first worker (`base_rank`), and the group's `world_size`.
         self._ranks = round_.workers
         # Every worker that was started, by its name. Workers that have ended stay in here.
         self._workers: dict[str, _Worker] = {}
@@ -363,9 +365,12 @@ class GroupWorkers:
         `failure` is this worker's own failure, and `root_cause` is the first failure in its group.
         """
         detail = ""
+        raised = ""
         if root_cause is not None:
             rank = f"rank {root_cause.rank}: " if self._ranks.world_size > 1 else ""
             detail = f"{rank}{root_cause.cause}, {socket.gethostname()}"
+            if root_cause.is_of_the_script:
+                raised = root_cause.cause
         gone = WorkerGone(
             group=self._start.group,
             start_number=self._start.start_number,
@@ -374,9 +379,7 @@ class GroupWorkers:
             signal=status.signal,
             detail=detail,
             would_fail_again=root_cause is not None and root_cause.would_fail_again,
-            raised=root_cause.cause
-            if root_cause is not None and root_cause.is_of_the_script
-            else "",
+            raised=raised,
             **progress,
         )
         self._agent.on_gone(gone, failure)

@@ -289,8 +289,8 @@ def lay_out(
     nodes: dict[int, TensorNode] = {}
     sources: list[torch.Tensor] = []
     for views in by_storage.values():
-        for tied in _overlapping(views):
-            sources.append(_region_of(tied, len(sources), nodes))
+        for overlapping in _group_by_overlap(views):
+            sources.append(_region_of(overlapping, len(sources), nodes))
     sizes = tuple(source.numel() * source.element_size() for source in sources)
     in_order = tuple(nodes[number] for number in range(len(nodes)))
     return Manifest(FORMAT, VERSION, chunk_bytes, sizes, in_order, tree), sources
@@ -345,7 +345,7 @@ def _locate(number: int, path: str, tensor: torch.Tensor) -> _View:
     return view
 
 
-def _overlapping(views: list[_View]) -> list[list[_View]]:
+def _group_by_overlap(views: list[_View]) -> list[list[_View]]:
     """Group the views of one storage, so that views of different groups have no byte in common."""
     groups: list[list[_View]] = []
     end = -1
@@ -358,21 +358,21 @@ def _overlapping(views: list[_View]) -> list[list[_View]]:
     return groups
 
 
-def _region_of(tied: list[_View], region: int, nodes: dict[int, TensorNode]) -> torch.Tensor:
+def _region_of(views: list[_View], region: int, nodes: dict[int, TensorNode]) -> torch.Tensor:
     """Make one region of overlapping views. Add them to `nodes`, and return the region's source."""
-    first = tied[0]
+    first = views[0]
     has_gaps = first.end - first.begin > first.tensor.numel() * first.tensor.element_size()
-    if len(tied) == 1 and has_gaps:
+    if len(views) == 1 and has_gaps:
         # This view has gaps (a matrix column, say) and overlaps no other. Send only its elements.
         nodes[first.number] = contiguous_node(first.path, region, first.tensor)
         return first.tensor
     # The region begins at this byte of the storage. Only a region of several views is aligned.
-    base = first.begin if len(tied) == 1 else first.begin - first.begin % _ALIGNMENT
-    for view in tied:
+    base = first.begin if len(views) == 1 else first.begin - first.begin % _ALIGNMENT
+    for view in views:
         nodes[view.number] = view.node(region, base)
     # Storages that wrap the same external buffer share their address, but may differ in size. So
     # take the one that reaches the region's end.
-    last = max(tied, key=lambda view: view.end)
+    last = max(views, key=lambda view: view.end)
     return raw_view(last.tensor, base, last.end - base)
 
 

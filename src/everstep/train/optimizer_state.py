@@ -65,14 +65,16 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> Non
     parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
     for number, parameter in zip(numbers, parameters, strict=False):
         if number in saved and parameter in optimizer.state:
+            # The parameter's state is a dict, so this updates it in place.
             _restored(optimizer.state[parameter], saved[number], parameter)
 
 
 def _restored(loaded: Any, saved: Any, parameter: torch.Tensor) -> Any:
     """Return the value as it was saved. Dicts are updated in place."""
     if isinstance(loaded, torch.Tensor) and isinstance(saved, torch.Tensor):
-        # Any other dtype is the choice of the optimizer's own `load_state_dict`.
-        was_cast = loaded.dtype == parameter.dtype != saved.dtype
+        # Undo only torch's cast to the parameter's dtype. A cast to any other dtype is the choice
+        # of the optimizer's own `load_state_dict`.
+        was_cast = loaded.dtype != saved.dtype and loaded.dtype == parameter.dtype
         return saved.to(loaded.device) if was_cast else loaded
     if isinstance(loaded, dict) and isinstance(saved, Mapping):
         for key in loaded.keys() & saved.keys():

@@ -153,7 +153,7 @@ class RendezvousMachine:
             if self._exclusions.admit(event.node):
                 out.append(Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node)))
         elif isinstance(event, StopSeating):
-            # The stop is ignored if no node is here, since it would only hit the job's next run.
+            # Stop only if nodes are here. Otherwise the stop would end the job's next run.
             if self.is_seating:
                 assert self._seats is not None
                 out += self._seats.end(event.why, is_stopped=True)
@@ -254,6 +254,7 @@ class RendezvousMachine:
             missing = self._rounds.size - len(self._rounds.ranks)
             why = f"{missing} nodes did not come back after a restart of the lighthouse"
             out += self._rounds.dissolve(why)
+        # A round that still stands has enough of its nodes back, and they may all have finished.
         return out + self._check_round("its nodes are back")
 
     # ---- messages of nodes
@@ -297,7 +298,8 @@ class RendezvousMachine:
             # vacancy is filled only when it is old enough, so this one is backdated.
             self._vacancies.set_lacking(self._config.group, self._rounds.lacking(), now=-math.inf)
         elif not self._roster.nodes:
-            # The last node has left on purpose, so nobody is to take its place.
+            # The last node has left on purpose, so nobody is to take its place. With a minimum of
+            # 0 nodes, the group has no vacancy.
             self._rounds.min_nodes_wanted = 0
         return out
 
@@ -321,11 +323,12 @@ class RendezvousMachine:
     def _on_hello(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Refuse the node, or welcome it and restore the state that it reports."""
         spec = hello.node
-        # A node that is to be a group of its own sends a `wish`, with its seat if it holds one.
-        wants_seat = hello.wish is not None and hello.wish.seat is None
+        # A node that is to be a group of its own sends a `wish`. Its `seat` is the one that the
+        # node holds already, if any.
+        wants_new_seat = hello.wish is not None and hello.wish.seat is None
         out = self._update_exclusions(hello, now)
         why_excluded = self._exclusions.why_excluded(spec.machine_name)
-        if why_excluded and (hello.is_joining or wants_seat):
+        if why_excluded and (hello.is_joining or wants_new_seat):
             return [*out, _refusal(link, NodeRefusal.EXCLUDED, why_excluded)]
 
         old = self._roster.nodes.get(spec.node_id)
@@ -337,7 +340,7 @@ class RendezvousMachine:
 
         if why_invalid := self._roster.why_invalid(hello):
             return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, why_invalid)]
-        if wants_seat and self._closed is None and self._rounds.stage is Stage.COMPLETE:
+        if wants_new_seat and self._closed is None and self._rounds.stage is Stage.COMPLETE:
             return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, _WORLD_RUNS)]
         return out + self._welcome(link, hello, now)
 
@@ -365,6 +368,7 @@ class RendezvousMachine:
         node_id = hello.node.node_id
         nonce = hello.node.nonce
         if nonce not in self._proof_of_life_after:
+            # A message that arrives sooner may have been sent just before the old process died.
             self._proof_of_life_after[nonce] = now + self._config.heartbeat_interval_s
         if old.heard_at < self._proof_of_life_after[nonce]:
             why = f"node id {node_id} is connected from another process; checking that it lives"
@@ -425,6 +429,7 @@ class RendezvousMachine:
         if self._return_deadline is not None and self._rounds.are_all_back:
             self._return_deadline = None
             self._return_window_ends_at = now
+        # This does nothing while the machine still waits for nodes from before a restart.
         return out + self._check_round("its nodes are back")
 
     def _begins_new_run(self, hello: NodeHello) -> bool:
@@ -496,6 +501,7 @@ class RendezvousMachine:
         refusal = NodeRefused(NodeRefusal.NEEDED_ELSEWHERE, detail=needed_in, needed_in=needed_in)
         out: list[Effect] = [SendToNodes(refusal, (node.link,))]
         out += self._remove(node, f"group {needed_in} lacks a node", now)
+        # Count again, now that this group has one node fewer.
         self._vacancies.set_lacking(group, self._rounds.lacking(), now)
         return out
 

@@ -165,7 +165,8 @@ class Chronicle:
                 self._quorum_changed(event)
             case EventKind.HISTORY_LOST:
                 # The event names no quorum if the operator has discarded the state on purpose.
-                self._is_history_lost = bool(event.quorum_id)
+                is_discarded = not event.quorum_id
+                self._is_history_lost = not is_discarded
             case EventKind.MEMBER_FAILED:
                 self._member_failed(event)
             case EventKind.GROUP_FAILED:
@@ -276,6 +277,7 @@ class Chronicle:
         if record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING):
             state = GroupState.RESTARTING if event.is_restarted else GroupState.FAILED
             record.enter(state, event.at, event.evidence)
+            # Count from the failure itself, which the lighthouse may have seen before this report.
             record.since = incident.at
 
     def _rendezvous_completed(self, event: JobEvent) -> None:
