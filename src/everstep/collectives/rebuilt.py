@@ -38,11 +38,12 @@ from everstep.net import fork_guard
 # A cut ends an operation or a build within milliseconds. These limits are for a machine that is
 # overloaded.
 DRAIN_TIMEOUT_S = 10.0
-UNWIND_TIMEOUT_S = 0.05
 CLOSE_TIMEOUT_S = 10.0
+# A condemned build is cut again and again for at most this long, with this pause between cuts.
+CUT_BUILD_TIMEOUT_S = 0.05
+_CUT_INTERVAL_S = 0.001
 # If a build overruns its own timeout by this much, the thread that waits for it condemns it.
 BUILD_GRACE_S = 15.0
-_CUT_INTERVAL_S = 0.001
 # Once this many operations are pending (nobody has waited for them), completed ones are dropped.
 PENDING_MAX = 256
 
@@ -290,6 +291,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         op: ReduceOp = ReduceOp.SUM,
         what: str | None = "",  # noqa: ARG002
     ) -> Work:
+        # `what` names the operation for a check in votes.py, and is not needed here.
         group = self._current
         if group is None:
             raise LocalProtocolError("an operation before the first configure")
@@ -371,13 +373,13 @@ def _await_build(group: QuorumGroup[Any]) -> None:
     """Wait until the group is built, has failed or is condemned.
 
     The build of a condemned group may still open sockets. So the group is cut repeatedly, until the
-    build ends or UNWIND_TIMEOUT_S has passed.
+    build ends or CUT_BUILD_TIMEOUT_S has passed.
     """
     # The build's own timeout should expire first, since it gives a better message. This longer
     # timeout covers the calls in the build that cannot be given one.
     if not group.build_ended_or_condemned.wait(group.membership.timeout_s + BUILD_GRACE_S):
         group.condemn(PeerLost(f"quorum {group.membership.quorum_id} was not built in time"))
-    deadline = time.monotonic() + UNWIND_TIMEOUT_S
+    deadline = time.monotonic() + CUT_BUILD_TIMEOUT_S
     while not group.build_ended.is_set() and time.monotonic() < deadline:
         group.cut()
         group.build_ended.wait(_CUT_INTERVAL_S)

@@ -252,7 +252,7 @@ class DiLoCo(_CountsSteps):
 def _with_parameters(
     optimizer: torch.optim.Optimizer, parameters: list[torch.nn.Parameter]
 ) -> torch.optim.Optimizer:
-    """Point the script's outer optimizer at the weights that the groups agreed on."""
+    """Make the script's outer optimizer update `parameters`, DiLoCo's copy of the weights."""
     optimizer.param_groups[0]["params"] = parameters
     return optimizer
 

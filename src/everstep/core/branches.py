@@ -1,10 +1,12 @@
 """Tells from quorum ids whether one training state of a job descends from another.
 
 A quorum id is a pair (epoch, seq), and the lighthouse takes a new epoch each time it starts. So ids
-only grow, but a higher id does not prove a newer state: a lighthouse that starts on an old journal
-record issues ids that exceed even those of a newer, lost record. Each start leaves a *gap*: the
-ids between the record's newest id and the new epoch. If a member's quorum id lies in a gap, the
-record never knew that quorum, however often the lighthouse has started since.
+only grow, but a higher id does not prove a newer state. If the journal's latest record is lost, the
+lighthouse may start on an older one, and still issue higher ids than all before.
+
+Each start leaves a *gap*: the ids between the record's newest id and the new epoch. If a member's
+quorum id lies in a gap, the record never knew that quorum, however often the lighthouse has started
+since.
 
 The lighthouse sends the gaps to each member that connects (in the message Welcome). The member
 sends them back when it connects again (in Hello), so the gaps survive a lost journal.
@@ -63,6 +65,7 @@ def with_gap(gaps: tuple[Gap, ...], after: QuorumId, epoch: int) -> tuple[Gap, .
     """Add the gap from `after` to `epoch`, or extend the last gap if no id was issued after it."""
     if gaps:
         *earlier, last = gaps
+        # The first id that an epoch issues has seq 1.
         is_last_epoch_unused = after <= QuorumId(last.epoch, seq=0)
         if is_last_epoch_unused:
             return (*earlier, Gap(last.after, epoch))

@@ -17,7 +17,7 @@ import msgspec
 
 from everstep.core.types import Lineage, LocalProtocolError, QuorumId, Seconds, genesis
 
-# One receiver fetches from at most this many donors.
+# A *receiver* is a joiner that fetches the state. It uses at most this many donors.
 DONORS_MAX = 8
 # One donor serves at most this many receivers, unless a receiver would then have no donor.
 RECEIVERS_MAX = 16
@@ -102,8 +102,10 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
         raise LocalProtocolError("a member without state enters in the middle of a step")
     joiners = [rank for rank, claim in enumerate(claims) if claim.lineage is None]
     donor_of = {rank: holders[i % len(holders)] for i, rank in enumerate(joiners)}
+    # A joiner that ran along in the previous quorum keeps what it fetched, and needs no source.
     source_of = {rank: donor for rank, donor in donor_of.items() if not claims[rank].is_partial}
     all_run_along = _may_run_along(claims, reference.lineage, len(holders))
+    # A joiner that ran along keeps doing so. The other joiners all run along, or none does.
     partial = {
         rank: donor for rank, donor in donor_of.items() if all_run_along or claims[rank].is_partial
     }

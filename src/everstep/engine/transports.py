@@ -6,7 +6,7 @@ and one joiner form a Gloo group of their own, and send these messages in order:
 
     both     a proof that they know the job token (an HMAC)
     donor    the size of its manifest, and then the manifest
-    joiner   for each chunk, the xxh3_64 of its own copy, or zeros if it cannot have the chunk
+    joiner   for each chunk, the xxh3_64 of its own copy, or zeros if it evidently lacks the chunk
     donor    a byte for each chunk that says whether the chunk will be sent
     donor    each of those chunks, with its xxh3_64
 

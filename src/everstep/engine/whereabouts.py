@@ -13,11 +13,11 @@ from everstep.core.messages import SCRIPT_ACTIVITIES, Heartbeat
 PLACE_AFTER_S = 2.0
 
 
-def with_whereabouts(beat: Heartbeat, last_step: int) -> Heartbeat:
+def with_whereabouts(beat: Heartbeat, final_step: int) -> Heartbeat:
     """Return the heartbeat with `last_step` and the script's line. Any thread may call this."""
     is_lingering = beat.activity in SCRIPT_ACTIVITIES and beat.activity_s >= PLACE_AFTER_S
     return msgspec.structs.replace(
-        beat, last_step=last_step, place=_script_line() if is_lingering else ""
+        beat, last_step=final_step, place=_script_line() if is_lingering else ""
     )
 
 

@@ -226,7 +226,9 @@ class Manager(FormerMethods):
         Where the ranks of a group hold copies of the model, all ranks of all groups take part.
         Else each rank reduces with the same rank of the other groups.
         """
-        return self._engine.allreduce(tensor, op, self._engine.holdings.copies_of_all())
+        # This is None unless the ranks of this group hold nothing but copies.
+        copies = self._engine.holdings.copies_of_all()
+        return self._engine.allreduce(tensor, op, copies)
 
     @property
     def process_group(self) -> MembersGroup:

@@ -18,11 +18,13 @@ class Search:
         self._without_council: set[str] = set()
 
     def note_empty(self, address: str) -> None:
+        """Note that there is no council at this address."""
         self._pending.discard(address)
         self._without_council.add(address)
 
     def note_silent(self, address: str) -> None:
         self._pending.discard(address)
+        # An earlier answer from this address no longer counts.
         self._without_council.discard(address)
 
     @property

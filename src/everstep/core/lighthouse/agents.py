@@ -96,11 +96,11 @@ class WorkerBook:
         # For each worker that must be killed, the history that went on without it.
         self._to_kill: dict[str, str] = BoundedDict(KEPT_MAX)
         # The groups that finished the job, and the links of the agents that were connected then.
+        # The *finished run* is over when the last of those agents has gone.
         self._finishers: frozenset[str] = frozenset()
         self._agents_at_finish: frozenset[int] = frozenset()
-        # The links of agents that connected after the job's end, while an agent of
-        # `_agents_at_finish` was still connected.
-        self._agents_after_finish: dict[int, None] = BoundedDict(KEPT_MAX)
+        # The links of agents that connected after the job's end, but before that run was over.
+        self._late_agents: dict[int, None] = BoundedDict(KEPT_MAX)
         # The groups that a Grant has left out.
         self.left_out: dict[str, None] = BoundedDict(KEPT_MAX)
         # The job finished without these groups. The value is the nonce of the group's process that
@@ -114,7 +114,7 @@ class WorkerBook:
         """Note that the agent on this link runs exactly these workers."""
         if self._finishers and not self._is_finished_run_over:
             # An agent that connects before the finished run's agents have gone belongs to that run.
-            self._agents_after_finish[link] = None
+            self._late_agents[link] = None
         self.agent_gone(link)
         self.workers_of[link] = workers
         self.agent_of.update(dict.fromkeys(workers, link))
@@ -133,7 +133,7 @@ class WorkerBook:
         self._late_restart_deadline = now + LATE_RESTART_S
         self.left_out.clear()
         self._agents_at_finish = frozenset(self.workers_of) if self._finishers else frozenset()
-        self._agents_after_finish.clear()
+        self._late_agents.clear()
 
     @property
     def _is_finished_run_over(self) -> bool:
@@ -157,7 +157,7 @@ class WorkerBook:
         is_of_that_run = any(agent in self._agents_at_finish for agent in agents)
         is_missing = group in self._absent_at_finish and now < self._late_restart_deadline
         # A missing group may come back on another node, whose agent connected only after the end.
-        is_its_new_node = is_missing and any(agent in self._agents_after_finish for agent in agents)
+        is_its_new_node = is_missing and any(agent in self._late_agents for agent in agents)
         return is_its_new_node or (is_of_that_run and group not in self._finishers)
 
     def ended(self, worker: str, detail: str) -> bool:
@@ -303,7 +303,7 @@ class Agents:
     def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
         """Suspect the worker's member, if the journal names it and it has not said Hello yet."""
         state = self._state
-        # These are the members that have not connected since this lighthouse began.
+        # A member has a return deadline if it has not connected since this lighthouse began.
         for member in state.return_deadlines:
             if member in state.known_members and worker in state.workers_of(member):
                 self._detector.forget(member)
@@ -325,7 +325,8 @@ class Agents:
             self._joiners.pop(member, None)
             self._roster.forget(member)
         elif member in self._state.departed:
-            # The member had said Goodbye, and then connected once more.
+            # The member had said Goodbye, and then connected once more. It counts as having left,
+            # and gets the same grace as after its Goodbye.
             self._detector.expect_end(member, why, now + self._state.config.leave_grace_s)
         else:
             out += self._reconfigurer.suspect(member, Cause.PROCESS_EXITED, why, now)
@@ -401,7 +402,8 @@ class Agents:
             self._book.left_out[member.replica_id] = None
             peer = self._roster.of(member)
             if cause not in NOT_FENCED:
-                # Spare a worker that has since said Hello as another member.
+                # Spare a worker that has since said Hello as another member. If `peer` is None,
+                # this selects the workers that belong to no peer.
                 workers = [
                     worker
                     for worker in self._state.workers_of(member)
@@ -452,10 +454,11 @@ class Agents:
         link = next((agent_of[worker] for worker in workers if worker in agent_of), None)
         if workers:
             self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
-        # A member that never said Hello to this lighthouse may have been restarted under new worker
-        # names, so a missing agent does not prove that its node has died.
-        is_known = self._roster.of(member) is not None or member in self._book.without_agent
-        if workers and is_known and link is None and not self._book.why_ended(workers):
+        # A missing agent means a dead node if the member has said Hello to this lighthouse, or if
+        # its workers are unconfirmed since a failover. Any other member may just have been
+        # restarted under new worker names.
+        expects_agent = self._roster.of(member) is not None or member in self._book.without_agent
+        if workers and expects_agent and link is None and not self._book.why_ended(workers):
             self._report_node_lost(group)
 
     def _report_node_lost(self, group: str) -> None:
@@ -498,12 +501,12 @@ class Agents:
         }
         is_anybody_left = bool(connected - {failed.group for failed in self._pending_failures})
         for failed in self._pending_failures:
-            others = self._aftermaths.pop(failed.group, _Aftermath()).how_others_went_on
+            about_others = self._aftermaths.pop(failed.group, _Aftermath()).how_others_went_on
             if round_ is not None and connected - {failed.group}:
-                others = f"others wait: {round_.why_undecided}"
+                about_others = f"others wait: {round_.why_undecided}"
             elif not is_anybody_left:
-                others = NOBODY_LEFT if has_begun else ""
-            text = "; ".join(filter(None, (failed.what, others, failed.then)))
+                about_others = NOBODY_LEFT if has_begun else ""
+            text = "; ".join(filter(None, (failed.what, about_others, failed.then)))
             self._incidents_sent += 1
             # `failed.ends_with` is an exit code for the whole job, set if the failure would recur
             # after a restart. It applies only if the job has not made a step yet.

@@ -52,6 +52,7 @@ class Ending:
 
     def note_left_out(self, member: MemberId, cause: Cause | None) -> None:
         """Note that a Grant leaves out a member that has not said Goodbye."""
+        # `cause` is None if the member was not suspected.
         if cause is not None and cause not in HARMLESS_CAUSES:
             self.note_failure(member.replica_id)
 
@@ -76,13 +77,13 @@ class Ending:
         if not self.finished and not self._relieved:
             return ()
         # Go from the oldest member to the newest, and stop at the first that still has to train.
-        has_older_member = False
-        for member in sorted(quorum.members, key=lambda member: member.id.incarnation):
-            if has_older_member and member.has_returned:
+        oldest_first = sorted(quorum.members, key=lambda member: member.id.incarnation)
+        for older_count, member in enumerate(oldest_first):
+            # All older members are done, or the loop would have stopped.
+            if older_count > 0 and member.has_returned:
                 self._relieved[member.id] = None
             elif not self._is_done(member.id):
                 break
-            has_older_member = True
         return tuple(member for member in quorum.member_ids if member in self._relieved)
 
     def _is_done(self, member: MemberId) -> bool:

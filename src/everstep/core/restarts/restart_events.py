@@ -47,7 +47,7 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     signal: int | None = None
     # The worker has committed this many steps. It is None if the worker had no es.Manager.
     steps: int | None = None
-    # This is the number of the last step that it committed, or 0 if that is not known.
+    # The job's step number at the worker's last commit, or 0 if that is not known.
     reached: int = 0
     # The script has left its es.Manager by itself.
     is_done: bool = False
