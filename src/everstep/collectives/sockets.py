@@ -124,7 +124,7 @@ def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[sock
         sock = _duplicate(opened)
         if sock is not None:
             try:
-                sock.getpeername()
+                sock.getpeername()  # raises unless the socket is connected
                 sock.shutdown(how)
                 severed.append(sock)
             except OSError:

@@ -52,7 +52,7 @@ def reporting_progress(
             total_bytes=fetch.total_bytes,
             bytes_per_s=round(done_bytes / seconds) if seconds > 0 else 0,
             seconds=seconds,
-            donors=tuple(name for url, name in donor_names.items() if url not in lost),
+            donors=tuple(name for key, name in donor_names.items() if key not in lost),
             retries=fetch.retries,
             digest_errors=fetch.digest_errors,
             # The transport is named only once some donor has sent bytes.

@@ -134,7 +134,7 @@ class Presence:
     # `__enter__` sets this, together with `replica`.
     timekeeper: Timekeeper
 
-    def __init__(self, settings: ManagerSettings, replica: ReplicaConfig, host: str | None) -> None:
+    def __init__(self, settings: ManagerSettings, config: ReplicaConfig, host: str | None) -> None:
         """Other members reach this one at `host`. If that is None, `__enter__` finds an address."""
         self._settings = settings
         self._host = host
@@ -152,7 +152,7 @@ class Presence:
         script_path = getattr(sys.modules["__main__"], "__file__", None) or ""
         script = Path(script_path).name
         self._config = dataclasses.replace(
-            replica,
+            config,
             workers=(self._worker_name,) if self._worker_name else (),
             script=script,
             releases=(__version__,),
@@ -171,7 +171,8 @@ class Presence:
         self._client: LinkClient[ToMember] | None = None
         self._path_watch = PathWatch(self._describe_wait, self._report_unreachable)
 
-        # These connect this rank with the same rank of the other groups.
+        # These connect this rank with the same rank of the other groups. `group` is a process
+        # group, not the replica group. `_open_servers` replaces it once the host is known.
         self.group = ProcessGroupWithVotes(GlooProcessGroup())
         self.transport = transport_for(settings.recovery_transport)
         self._store: HostedStore | None = None
@@ -282,8 +283,8 @@ class Presence:
         goodbye = None
         with self.changed:
             is_departing = self.replica.is_departing
-        # A script whose group was asked to leave may end without an error, as it does with
-        # `Manager.leave_with_script`. That must not count as the end of the training.
+        # If the group was asked to leave, the training is not finished, even if `error` is None.
+        # It can be None then if the script uses `Manager.leave_with_script`.
         if is_departing:
             self.steps_file.depart()
         elif error is None:
@@ -292,6 +293,7 @@ class Presence:
             if error is None:
                 self._leave(DONE)
             elif isinstance(error, KeyboardInterrupt | ReplicasDiffer) or not is_failure(error):
+                # The script was ended on purpose, whatever its exit code, so it leaves gracefully.
                 self._leave(type(error).__name__)
             else:
                 detail = f"{type(error).__name__}: {error}"
@@ -426,17 +428,17 @@ class Presence:
         if isinstance(line, RoundOpened):
             self._open_round = _OpenRound(line, quorum, time.monotonic())
             return
-        ended = self._open_round
-        if ended is None:
+        opening = self._open_round
+        if opening is None:
             return
         self._open_round = None
-        before = ended.quorum.member_ids
+        before = opening.quorum.member_ids
         gone = ", ".join(member.replica_id for member in before if not quorum.is_member(member))
         if gone:
-            how = _VERB_FOR_CAUSE.get(ended.notice.cause, "died")
-            took_ms = (time.monotonic() - ended.opened_at) * 1000
+            how = _VERB_FOR_CAUSE.get(opening.notice.cause, "died")
+            took_ms = (time.monotonic() - opening.opened_at) * 1000
             text = "group %s %s (%s); others went on after %.0f ms, 0 steps lost"
-            self.log.info(text, gone, how, ended.notice.detail, took_ms)
+            self.log.info(text, gone, how, opening.notice.detail, took_ms)
 
     def _log_context(self) -> tuple[str, str, int, int]:
         """Return the job, group, rank and step that every log line names."""

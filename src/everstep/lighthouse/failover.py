@@ -238,8 +238,8 @@ class FailoverNode:
         if state is not None and raft.leads:
             state.settle_writes()
         elif state is not None:
-            # Close the state explicitly. If this agent has joined another council, `state.leads`
-            # would not notice it.
+            # `state.leads` asks the Raft that the state was made with. That is no longer `raft` if
+            # this agent has joined another council, so the state must be closed explicitly.
             state.close()
         if not raft.leads:
             self._door.set_destination(raft.leader)
@@ -374,7 +374,7 @@ class FailoverNode:
 
 
 def _closing_response(status: int, text: str) -> web.Response:
-    """Return a response that ends its connection, so the door also routes the next request."""
+    """Return a response that closes its connection, since the door routes only new ones."""
     response = web.Response(status=status, text=text + "\n")
     response.force_close()
     return response

@@ -38,8 +38,8 @@ from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
-# A newly started lighthouse waits for a member to reconnect, even if the other members report it as
-# gone. With standby lighthouses it waits less long, since members then try to reconnect more often.
+# How long a newly started lighthouse waits for a member that the others report as gone, if there
+# are standby lighthouses. It is below JobConfig's default, since members then reconnect sooner.
 GONE_RETURN_WITH_STANDBYS_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
 # A quorum id contains a number called its *epoch*. A restarted lighthouse avoids reusing ids by
@@ -79,6 +79,7 @@ def make_machine(
     `is_doubtful` means that there is no record because the journal could not be read.
     """
     gone_return_timeout_s = JobConfig.gone_return_timeout_s
+    # `settings.state` is the URL of an etcd, in which several lighthouses share their journals.
     has_standbys = bool(settings.state)
     if has_standbys:
         gone_return_timeout_s = GONE_RETURN_WITH_STANDBYS_S
@@ -226,6 +227,7 @@ class Job(Generic[MachineT]):
                             self._write(self._journal)
                         )
                     return
+                # Without a journal, the record counts as durable at once.
                 self.record = self._newest_record
                 self._durable_number = self._newest_number
             self._queue.popleft()

@@ -175,8 +175,10 @@ def _ipv4(name: str) -> str:
         resolved = socket.inet_ntoa(socket.inet_aton(name))
     except OSError:
         resolved = ""
-    if not resolved and len(name) >= CONTAINER_NAME_CHARS and name.isdecimal():
+    is_container_name = not resolved and len(name) >= CONTAINER_NAME_CHARS and name.isdecimal()
+    if is_container_name:
         return name
+    # `int` raises for a part that is hexadecimal or empty. Such a name is refused below.
     with contextlib.suppress(ValueError):
         in_decimal = ".".join(str(int(part)) for part in name.split("."))
         # `0` and `127.1` are usual short forms, and both stay on this machine.

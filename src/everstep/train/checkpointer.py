@@ -123,7 +123,7 @@ class Checkpointer(Checkpoints):
         self._last_due_at = time.monotonic()
         # If a checkpoint is due but delayed, such as by the previous save: when it became due.
         self._overdue_since: float | None = None
-        # The step of this process's state, or None if another group writes the checkpoints.
+        # The last committed step, if this group is the one that writes checkpoints. Otherwise None.
         self._step_to_save: int | None = None
         # The step that was saved last, or that the job has resumed from.
         self._saved_step: int | None = None
@@ -278,16 +278,17 @@ class Checkpointer(Checkpoints):
 
         Without a lighthouse every history has the same name, so `_start_id` is used in its place.
         """
-        source = self._start_id if history == _ALONE else history
-        name = files.digest_of(source.encode())
-        if self._writer is None or self._writer.ownership.history != name:
-            ownership = Ownership(self._storage, name, is_first_rank=self._rank == 0)
+        unique_history = self._start_id if history == _ALONE else history
+        history_digest = files.digest_of(unique_history.encode())
+        if self._writer is None or self._writer.ownership.history != history_digest:
+            ownership = Ownership(self._storage, history_digest, is_first_rank=self._rank == 0)
             self._saved_step = None
             self._writer = Writer(
                 storage=self._storage,
                 ownership=ownership,
                 pruner=Pruner(self._storage, ownership, self._keep),
-                name=files.digest_of((self._start_id + name).encode()),
+                # This goes into the names of the files that this start of the group writes.
+                name=files.digest_of((self._start_id + history_digest).encode()),
                 rank=self._rank,
                 ranks=self._ranks,
             )
@@ -339,8 +340,8 @@ class Checkpointer(Checkpoints):
     def save(self, state: Mapping[str, object]) -> None:
         self.is_asked_for = False
         if self._is_unsaved:
-            # Cancelling is safe: rank 0 asks for a new checkpoint only after the previous save has
-            # completed or failed.
+            # This rank's part of the previous save may still run. Cancelling it is safe: rank 0
+            # asks for a new checkpoint only after that save has completed or failed.
             if self._latest_save is not None:
                 self._latest_save.cancel()
             with _not_a_hang():
@@ -354,9 +355,9 @@ class Checkpointer(Checkpoints):
             while self._latest_save is not None and not self._latest_save.wait(WAIT_SLICE_S):
                 here.heartbeat()
         if state is not None and self._step_to_save is not None and self._rank == 0:
-            self._report_outcome()
+            self._report_outcome(self._step_to_save)
 
-    def _report_outcome(self) -> None:
+    def _report_outcome(self, last_step: int) -> None:
         """Tell `everstep run` whether the last step is saved. If not, `everstep run` will fail.
 
         Nothing is raised here, since the script may still save its model after the `with` block.
@@ -364,17 +365,15 @@ class Checkpointer(Checkpoints):
         """
         if self._latest_save is not None:
             why = self._latest_save.failure
-            text = (
-                f"the job's last checkpoint, of step {self._step_to_save}, was not written: {why}"
-            )
+            text = f"the job's last checkpoint, of step {last_step}, was not written: {why}"
             self._failure = f"everstep: {text}" if why else None
             is_reported_by_agent = agent_notes.note_unsaved(text if why else "")
             atexit.unregister(_print_failure)
             if self._failure and not is_reported_by_agent:
                 atexit.register(_print_failure, self._failure)
-        has_failed = self._latest_save is not None and bool(self._latest_save.failure)
-        if self._step_to_save is not None and not has_failed:
-            agent_notes.note_saved(self._step_to_save)
+            if self._latest_save.failure:
+                return
+        agent_notes.note_saved(last_step)
 
     @property
     def _is_unsaved(self) -> bool:
@@ -430,8 +429,8 @@ def _check_duration(name: str, value: object, maximum: float) -> None:
 @contextlib.contextmanager
 def _not_a_hang() -> Iterator[None]:
     """Tell the rank monitor that the block has its own timeout, and must not count as a hang."""
-    # `here` reports this process's progress to the monitor. `is_judged` exempts the section from
-    # the time limits that the monitor learns.
+    # `here` reports this process's progress to the monitor. `is_judged` says that another timeout
+    # already judges the section, so the monitor applies no learned time limit to it.
     here.describe(SECTION, is_judged=True)
     try:
         with here.section(SECTION):

@@ -94,9 +94,10 @@ class BrokenPaths:
         ]
         left_out: dict[MemberId, str] = {}
         while confirmed:
-            # At equal scores, the member with the most broken paths is left out first. Otherwise
-            # one member that is cut off from all others could have all of them left out. Further
-            # ties go against a member that had a pause recently, then against the one started last.
+            # At equal `dispensability`, the member with the most broken paths is left out first.
+            # Without that rule, one member that is cut off from all others could have all of them
+            # left out. Further ties go against a member that had a pause recently, then against
+            # the one started last.
             broken_paths_of = collections.Counter(
                 name for pair in self._reported_at_step for name in pair
             )

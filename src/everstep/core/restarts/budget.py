@@ -170,8 +170,9 @@ class _Failures:
 
     # The last step that the group has committed, in the latest start that committed any.
     reached: int = 0
-    # This many starts in a row made too few steps to count as progress. The pause grows with them.
-    short_starts: int = 0
+    # The failures since a start last ran long enough, or made enough steps, to count as progress.
+    # The failure of that start is the first of them. The pause grows with this number.
+    in_series: int = 0
     # The number of starts in a row after which the job had made no progress.
     futile_starts: int = 0
     # The latest start has committed a step.
@@ -213,11 +214,11 @@ class AutomaticBudget(RestartBudget):
             )
         if has_run_long or steps >= STEPS_OF_PROGRESS:
             # This failure is the first of a new series, so the restart has no pause.
-            failures.short_starts = 1
+            failures.in_series = 1
         else:
-            failures.short_starts += 1
+            failures.in_series += 1
         self._restarts[group] = self.restarts(group) + 1
-        return _pause(failures.short_starts, policy.pause_s, AUTOMATIC_PAUSE_MAX_S)
+        return _pause(failures.in_series, policy.pause_s, AUTOMATIC_PAUSE_MAX_S)
 
     def forgive(self, group: str) -> None:
         self._failures.pop(group, None)
