@@ -147,7 +147,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     gone: tuple[MemberId, ...] = ()
     # The file name of the script that the process runs, or "" if that is not known.
     script: str = ""
-    # The ranges of quorum ids that the lighthouse's record does not cover, from the last Welcome.
+    # The ranges of quorum ids that the lighthouse has skipped, from the last Welcome.
     gaps: tuple[Gap, ...] = ()
     # Groups that may hold state: the first few members of the sender's quorum, or of the newest
     # quorum that the sender has heard of.
@@ -220,7 +220,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     activity_s: Seconds = 0.0
     # The innermost section that the script has open. A section is a named part of its code.
     section: str = ""
-    # The number of steps that this process has committed.
+    # How many steps this process has committed itself. `step` counts those of the whole job.
     steps: int = 0
     # The longest time that the member has lately computed between two collectives.
     longest_s: Seconds = 0.0
@@ -253,7 +253,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     may_overrun: bool = False
     # If the member's newest save has failed: how many seconds ago it began, and the reason.
     failed_save: tuple[Seconds, str] | None = None
-    # The steps that were made by the largest number of groups so far, and the time they took.
+    # The job's speed at full size: it counts only the steps with the most groups seen so far.
     full_pace: FullPace = FullPace()
 
 
@@ -287,7 +287,7 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     lighthouse: str
     heartbeat_interval_s: Interval
     min_replicas: int = 1
-    # The ranges of quorum ids that the lighthouse's record does not cover (core/branches.py).
+    # The ranges of quorum ids that the lighthouse has skipped (core/branches.py).
     gaps: tuple[Gap, ...] = ()
 
 
@@ -461,14 +461,14 @@ class JournalRecord(msgspec.Struct, frozen=True):
     newest: QuorumId = QuorumId(0, 0)
     # The processes of each member, under the names that their agents know.
     workers: tuple[tuple[MemberId, tuple[str, ...]], ...] = ()
-    # The ranges of quorum ids below `newest` that this record does not cover (core/branches.py).
+    # The ranges of quorum ids below `newest` that were skipped (core/branches.py).
     gaps: tuple[Gap, ...] = ()
     # The state on these branches (sequences of quorums) is obsolete: the job has finished with it,
     # or the operator has discarded it.
     closed: tuple[Branch, ...] = ()
     # The step of the checkpoint that `history` began with.
     start_step: int = 0
-    # These groups have failed, so `Member.has_returned` is set when they join again.
+    # These groups have failed. One that joins again counts as returned (`Member.has_returned`).
     failed: tuple[str, ...] = ()
 
 

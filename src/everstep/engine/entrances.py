@@ -88,6 +88,7 @@ class Entrances:
         if self._passage is _Passage.NOTHING:
             self._passage = _Passage.FORWARD
         elif self._passage is _Passage.FORWARD_THEN_ENTRANCE:
+            # A pass follows the entrance within this step, so that was no prefetch for the next.
             self._passage = _Passage.ENTERED
 
     def step_begins(self) -> None:
@@ -98,6 +99,7 @@ class Entrances:
 
     @property
     def _has_passed_entrance(self) -> bool:
+        """Whether any entrance came since the last vote, even one that may be just a prefetch."""
         return self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_ENTRANCE)
 
     def declines_entry(self) -> bool:
@@ -115,13 +117,13 @@ class Entrances:
 
     def step_made(self) -> None:
         """Count the step that is about to be voted on."""
-        has_entered = self._passage is _Passage.ENTERED
+        began_at_entrance = self._passage is _Passage.ENTERED
         self._passage = _Passage.NOTHING
         self._is_before_first_pass = False
         self._began_mid_iteration = False
         if self._loop_has_entrance is None:
-            self._loop_has_entrance = has_entered
-        if not has_entered:
+            self._loop_has_entrance = began_at_entrance
+        if not began_at_entrance:
             self._steps_since_entrance += 1
             return
         if self._steps_since_entrance:

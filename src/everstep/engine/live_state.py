@@ -137,7 +137,7 @@ class LiveState:
         # The recovered state is kept until this group has made a step.
         self._recovered: dict[str, object] = {}
         # These parts have yet to load `_recovered`: they were made or changed after the recovery.
-        # The dict serves as an ordered set.
+        # `load_late` loads them. The dict serves as an ordered set.
         self._pending_loads: dict[str, None] = {}
         # These parts were registered after the last `load`, and may have their initial values.
         self.new_parts: set[str] = set()
@@ -150,6 +150,7 @@ class LiveState:
         self._last_refusal = ""
         # For each module, by the name of its part: the received values of `state_dict()` entries
         # that it does not have yet, such as a buffer that its first forward pass registers.
+        # `load_late` has nothing to do with these.
         self.late_entries: dict[str, LateEntries] = {}
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
@@ -222,6 +223,7 @@ class LiveState:
 
     def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
         """Load `state` into the registered parts. The caller has verified all its bytes."""
+        # `state` has every registered part: recovery/fit.py refuses one that does not.
         self.is_from_checkpoint = is_from_checkpoint
         self._recovered = state
         self.new_parts.clear()

@@ -71,18 +71,20 @@ def _spread(group: ProcessGroupWithVotes, values: Tensor) -> tuple[float, float]
     Both are exact, and so the same on all members. An infinity or NaN is as far as can be from any
     finite number. It does not count for the magnitude, where it would excuse every difference.
     """
-    infinite = torch.finfo(torch.float64).max
+    # `nan_to_num` turns NaN and infinity into this number, and minus infinity into its negative.
+    stand_in = torch.finfo(torch.float64).max
     values = values.detach()
     if values.is_complex():
         values = torch.view_as_real(values.resolve_conj())
     found = []
     for chunk in torch.split(values.reshape(-1), CHUNK_ELEMENTS):
-        numbers = torch.nan_to_num(chunk.double(), nan=infinite)
+        numbers = torch.nan_to_num(chunk.double(), nan=stand_in)
         # One MAX gives both each element's highest and its lowest value.
         extremes = torch.cat([numbers, -numbers])
         group.allreduce(extremes, ReduceOp.MAX).wait()
         highest, lowest_negated = extremes.chunk(2)
-        finite = extremes.masked_fill(extremes == infinite, 0.0)
+        # A negative stand-in may stay, since it is never the maximum.
+        finite = extremes.masked_fill(extremes == stand_in, 0.0)
         found.append(torch.stack([(highest + lowest_negated).max(), finite.max()]))
     spread, largest = torch.stack(found).amax(0).tolist()
     return spread, largest

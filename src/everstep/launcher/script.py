@@ -231,7 +231,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     count_steps()
     _report_import_of_torch(channel)
 
-    # The frames below this one run in the old `__main__`, so it must live until the script ends.
+    # This function was called from the old `__main__`, so that must live until the script ends.
     old_main = sys.modules["__main__"]
     sys.modules["__main__"] = types.ModuleType("__main__")
     namespace = vars(sys.modules["__main__"])
@@ -243,6 +243,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     # namespace away when the module ends. The type stubs do not have the private name.
     run_module_as_main = getattr(runpy, "_run_module_as_main")  # noqa: B009
     code = None
+    # What runs if `code` stays None: the target of `-m`, or `__main__` in a folder or archive.
     module = "__main__"
     try:
         if run_as == MODULE:

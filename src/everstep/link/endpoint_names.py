@@ -1,7 +1,8 @@
 """Finds out whether another agent's `--rdzv-endpoint` is ours in another spelling.
 
-Agents tell jobs apart by the endpoints in their messages (letters with a View), which they compare
-as text (core/failover/council.py). But `node0`, `node0.example.com` and `10.0.0.1` may be one host.
+A *letter* is a message between agents. One kind of it, a View, names the sender's endpoints. Agents
+tell jobs apart by comparing those as text (core/failover/council.py). But `node0`,
+`node0.example.com` and `10.0.0.1` may be one host.
 
 Both sides' names are resolved only when they are compared. An address that was resolved at the
 job's start could belong to another job's machine by now, as the address of a pod does.

@@ -5,6 +5,8 @@ All parts of the lighthouse's state machine share one JobState. `JobState.persis
 
 A group is *missed* if it may hold the training state outside of the current quorum. Training does
 not begin anew until that group connects or is given up.
+
+A *branch* is the quorums that one training state has gone through (core/branches.py).
 """
 
 import dataclasses
@@ -193,9 +195,9 @@ class JobConfig:
     """The settings of one job at its lighthouse. Durations are in seconds."""
 
     job_id: str
-    # Random names: `lighthouse` identifies the job's record if a new one is made, and `history` is
-    # the prefix for the names of new histories.
+    # A random id for the job's record. It is used only if the journal has no record yet.
     lighthouse: str
+    # A random prefix for the names of new histories.
     history: str
     # This lighthouse's address, as it appears in the commands suggested to the operator.
     address: str = ""
@@ -287,7 +289,7 @@ class JobState:
         record = record or JournalRecord(
             config.job_id, config.lighthouse, epoch=0, incarnation_limit=0
         )
-        self._record = record
+        self._loaded_record = record
         # When the lighthouse began to serve this job, after its latest start.
         self.began_at = 0.0
         # No new history begins while a group is missed, or while `are_holders_unknown` is set.
@@ -297,8 +299,6 @@ class JobState:
         self.strangers: dict[str, Stranger] = {}
         # These groups certainly hold no state: they started anew, died, or were given up.
         self.gone: dict[str, None] = BoundedDict(GONE_KEPT_MAX)
-        # The highest quorum id in the record as it was loaded, or in any Hello since.
-        self.highest_id_seen = record.newest
         self.obsolete_branches = record.closed
         self.start_step = record.start_step  # the step at which the history began
         self.lighthouse = record.lighthouse
@@ -307,6 +307,8 @@ class JobState:
         self.seq = 0
         # This is the highest id ever issued.
         self.newest = record.newest
+        # The highest id in the loaded record, or in any Hello since. Issuing one does not raise it.
+        self.highest_id_seen = record.newest
         self.rounds_opened = 0
         self.history = record.history
         self.current: Quorum | None = record.current
@@ -326,10 +328,10 @@ class JobState:
         self.gaps: tuple[Gap, ...] = record.gaps  # the ranges of skipped quorum ids
         if may_be_old:
             self._skip_ids_that_may_be_used(record)
+        self._last_incarnation = self.incarnation_limit  # any up to the limit may be in use
         if self.ended:
             # An ended job's state is obsolete. Records of earlier releases lack `closed` to say so.
             self.mark_obsolete(self.issued)
-        self._last_incarnation = self.incarnation_limit
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
         self.ending = Ending(record.failed)
@@ -365,7 +367,7 @@ class JobState:
         self.began_at = now
         for member in self.known_members:
             self.expect_back(member, now + self.config.return_timeout_s)
-        for name in self._record.forgotten or ():
+        for name in self._loaded_record.forgotten or ():
             self.note_missed(name, now, None)
         self.has_lost_quorums = self.current is None and (
             self.are_holders_unknown or bool(self.missed)
@@ -493,7 +495,7 @@ class JobState:
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # `begin_epoch` reads this value, to note the gap between the branch and the new epoch.
+        # `newest` is set twice: `begin_epoch` needs the branch's, to note the gap that follows it.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)

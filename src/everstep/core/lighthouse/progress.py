@@ -83,7 +83,7 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: dict[MemberId, None] = {}
-        # `_waiting` without the rejoined members that may be in a step past the job's end.
+        # Those of `_waiting` that are certainly not past the job's end (`Heartbeat.may_overrun`).
         self._waiting_before_end: dict[MemberId, None] = {}
         self._last_wait_began_at = 0.0
         # How long each member's last transfer of the state from other members took.
@@ -174,9 +174,11 @@ class ProgressJudge:
         if laggard is None or not laggard.is_probed or not self._are_laggards_few():
             return None
         limit = self.limit_of(laggard.beat)
-        if now < self._last_wait_began_at + limit:
+        have_others_waited_enough = now >= self._last_wait_began_at + limit
+        if not have_others_waited_enough:
             return None
-        if not all(self._is_past_limit(other) for other in self._laggards.values()):
+        # Every laggard, this one too, must also have stood still for its own limit.
+        if not all(map(self._is_past_limit, self._laggards.values())):
             return None
         stood_s = laggard.beat.activity_s
         detail = f"no progress for {stood_s:.1f} s (limit {limit:.1f} s) while others wait"

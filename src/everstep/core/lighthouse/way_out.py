@@ -45,9 +45,10 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
         cause = state.suspects.get(member)
         if member in reports or member in state.joiners or cause in KNOWN_DEAD:
             continue
-        if _has_started_anew(state, member) or (
-            has_holder_answered and member not in state.round.unanswered
-        ):
+        if _has_started_anew(state, member):
+            continue
+        # Another member has the state, and the round does not wait for this one.
+        if has_holder_answered and member not in state.round.unanswered:
             continue
         # A member is missed if it has not connected since the lighthouse began, or if it seems to
         # have failed and all others have answered the failure round.
@@ -62,8 +63,8 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
 def _has_started_anew(state: JobState, member: MemberId) -> bool:
     """Return whether a newer process of the member's group waits to join.
 
-    A newer process that has fallen silent is still connected, but is no longer a joiner. For
-    founding.py it does not prove the member's death, so the operator must be told about the group.
+    A newer process that has fallen silent is still connected, but is no longer a joiner. Then
+    founding.py does not take the member for dead and keeps waiting, so the group counts as missed.
     """
     if not state.roster.is_replaced(member):
         return False
