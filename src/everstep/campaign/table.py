@@ -43,17 +43,18 @@ def _side_by_side(verdicts: dict[str, Verdict]) -> str:
     columns = []
     for verdict in verdicts.values():
         costs = verdict.costs[:count]
-        total = [cost for cost in costs if cost.is_total]
+        of_all_nodes = [cost for cost in costs if cost.is_total]
         partial = [cost for cost in costs if not cost.is_total]
         broken = [it.claim for it in verdict.findings if it.holds is False]
         wrong = [text for claim, text in WRONG_RESULTS.items() if claim in broken]
         partial_label = f"Steps lost or aborted in the {len(partial)} that leave a node alive"
+        all_nodes_label = f"Steps lost in the {len(of_all_nodes)} that take all nodes"
         column = {
             "Goodput": _goodput(costs),
             "A usual step": f"{verdict.usual_step_s:.2f} s",
             partial_label: _wasted_steps(partial),
             "The median pause in those": _median_s([cost.pause_s for cost in partial]),
-            f"Steps lost in the {len(total)} that take all nodes": _wasted_steps(total),
+            all_nodes_label: _wasted_steps(of_all_nodes),
             "Wrong results": ", ".join(wrong) or "none found",
         }
         columns.append(column)

@@ -13,8 +13,9 @@ def main() -> None:
     torch.set_num_threads(1)
     with es.Manager() as manager:
         for result, loss in Training(manager).steps():
+            # One group prints the first step, and then one in every PRINT_EVERY_STEPS.
             if (
-                result
+                result.committed
                 and result.step % PRINT_EVERY_STEPS == 1
                 and manager.participating_rank() == 0
             ):

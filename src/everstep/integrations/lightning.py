@@ -159,6 +159,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             self._check_devices(self._manager)
             if "global_step" in self._checkpoint:
                 step = self._checkpoint["global_step"]
+                # The checkpoint lacks `batches_committed`, so count one group for each step.
                 self._manager.load_state_dict({"step": step, "batches_committed": step})
             # The engine will call `open`, `step_committed` and `end`, as it does on a Checkpointer.
             engine_of(self._manager).set_checkpoints(self)
@@ -239,7 +240,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # Synchronise the module's buffers between the groups, as DDP does before a forward pass.
         with self._no_sync_if_accumulating():
             reducer_of(self._module).before_wrapper_is_called()
-        # `max_steps` is -1 if the run is limited by epochs instead.
+        # `last_step` is for display, and 0 if unknown. `max_steps` is -1 if epochs limit the run.
         engine_of(self._manager).presence.last_step = max(0, self._trainer.max_steps)
         output = super().training_step(*args, **kwargs)
         loss = output.get("loss") if isinstance(output, Mapping) else output
@@ -277,7 +278,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         loop = self._trainer.fit_loop.epoch_loop
         if self.lightning_module.automatic_optimization:
             step_counter = loop.automatic_optimization.optim_progress.optimizer.step
-            # The loggers number their entries by this counter.
+            # The loggers number their entries by this counter. The Trainer adds one to it later.
             loop._batches_that_stepped = step - 1
         else:
             step_counter = loop.manual_optimization.optim_step_progress
@@ -391,6 +392,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         Lightning itself would write nothing then.
         """
         callback = self._trainer.checkpoint_callback
+        # `state` is None if other groups continue the job, or this group's state is incomplete.
         if (
             state is not None
             and self._trainer.interrupted

@@ -138,20 +138,20 @@ class WatchedProcess:
             time.sleep(EXIT_POLL_S)
         on_death(time.monotonic())
         # `on_death` is time-critical, so the rest of the process group is killed only after it.
-        self._kill_rest_of_group()
+        self._kill_leftovers_unless_reaped()
         with contextlib.suppress(ChildProcessError):
             # WNOWAIT waits without reaping the worker, so its pid cannot be reused yet.
             os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
         # Until the worker was really dead, it may have started more processes.
-        self._kill_rest_of_group()
+        self._kill_leftovers_unless_reaped()
         status = self._reap()
         on_exit(status)
-        _end_group(self.pid)
+        _kill_until_group_is_empty(self.pid)
 
-    def _kill_rest_of_group(self) -> None:
+    def _kill_leftovers_unless_reaped(self) -> None:
         with self._lock:
             if not self.is_reaped:
-                _kill_members(self.pid)
+                _kill_leftovers(self.pid)
 
     def _reap(self) -> ExitStatus:
         with self._lock:
@@ -191,7 +191,7 @@ def is_dying(pid: int) -> bool:
     )
 
 
-def _kill_members(leader: int) -> int:
+def _kill_leftovers(leader: int) -> int:
     """Kill the processes that a dead worker leaves in its group, except for the CLEANERS.
 
     This kills DataLoader workers and other subprocesses. Returns how many processes were found,
@@ -209,14 +209,14 @@ def _kill_members(leader: int) -> int:
     return len(members)
 
 
-def _end_group(leader: int) -> None:
+def _kill_until_group_is_empty(leader: int) -> None:
     """Kill what is left of a reaped worker's process group, and reap any orphans we inherited."""
     began_at = time.monotonic()
     while time.monotonic() < began_at + GROUP_END_TIMEOUT_S:
         with contextlib.suppress(ChildProcessError):
             while os.waitid(os.P_PGID, leader, os.WEXITED | os.WNOHANG) is not None:
                 pass
-        if not _kill_members(leader):
+        if not _kill_leftovers(leader):
             return
         if time.monotonic() >= began_at + CLEANER_GRACE_S:
             with contextlib.suppress(OSError):

@@ -305,6 +305,7 @@ class LinkServer:
                 return link.why_closed or "the connection closed"
 
     def _write_or_cut(self, link: "_Link", frame: bytes) -> None:
+        """Queue a frame. If the client reads too slowly, cut its socket without a close frame."""
         if not link.write(frame):
             log.warning(
                 "link dropped link=%d address=%s reason=%r",
@@ -315,6 +316,7 @@ class LinkServer:
             link.transport.abort()
 
     def _drop(self, link: "_Link", reason: str) -> str:
+        """Log the client's fault, close its link with a close frame, and return `reason`."""
         if link.number in self._links:
             log.warning(
                 "link dropped link=%d address=%s reason=%r", link.number, link.address, reason
@@ -323,6 +325,7 @@ class LinkServer:
         return reason
 
     def _forget(self, link: "_Link", detail: str) -> None:
+        """Remove a link from `_links` and tell its listener, unless that has been done."""
         if self._links.pop(link.number, None) is not None:
             link.listener.closed(link.number, detail)
 
@@ -381,14 +384,14 @@ class _Link:
         asyncio.get_running_loop().call_later(CLOSE_GRACE_S, self.transport.abort)
 
 
-def _frame(opcode: int, payload: bytes) -> bytes:
+def _frame(first_byte: int, payload: bytes) -> bytes:
     """Return an unmasked WebSocket frame, as servers send them.
 
     The second byte is the payload's size, or 126 or 127 if the size follows in 2 or 8 bytes.
     """
     size = len(payload)
     if size < 126:
-        return struct.pack("!BB", opcode, size) + payload
+        return struct.pack("!BB", first_byte, size) + payload
     if size < 1 << 16:
-        return struct.pack("!BBH", opcode, 126, size) + payload
-    return struct.pack("!BBQ", opcode, 127, size) + payload
+        return struct.pack("!BBH", first_byte, 126, size) + payload
+    return struct.pack("!BBQ", first_byte, 127, size) + payload

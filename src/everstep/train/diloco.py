@@ -94,7 +94,7 @@ class DiLoCo:
         self._engine = engine
         self._name = name
         self._optimizer = optimizer
-        self._has_begun_training = False
+        self._has_looked_for_copies = False
         self._group_gradients: CopiedGradients | None = None
         self._delay = delay
         self._alpha = alpha
@@ -143,6 +143,7 @@ class DiLoCo:
         self._init_agreed()
         self._is_before_first_step = False
         if self._group_gradients is not None:
+            # Average the gradients among the ranks of this group.
             for bucket in self._local_buckets:
                 self._group_gradients.add(bucket)
             self._group_gradients.flush_last_bucket()
@@ -150,9 +151,9 @@ class DiLoCo:
 
     def _before_forward(self) -> None:
         self._engine.start_step()
-        if self._has_begun_training:
+        if self._has_looked_for_copies:
             return
-        self._has_begun_training = True
+        self._has_looked_for_copies = True
         copies = self._engine.holdings.begin_training(self._name)
         if copies is not None:
             # Each rank of this group holds a copy of the module. All take rank 0's agreed weights.

@@ -56,6 +56,7 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
     faults = []
     for number, (failure, cost) in enumerate(zip(records.failures, costs, strict=False), start=1):
         name = f"failure {number} ({failure.kind})"
+        # `cost.step` is the job's step when the failure began.
         has_lost_all_steps = cost.steps_lost >= cost.step
         if cost.steps_lost and not failure.is_total:
             faults.append(f"{name} has lost {cost.steps_lost} steps")
@@ -66,10 +67,10 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
         faults.append(f"{unexplained} steps were lost before the first failure")
     if faults:
         return Finding(KEEPS_STEPS, False, _summarize(faults))
-    total_failures = sum(failure.is_total for failure in records.failures)
+    without_survivor = sum(failure.is_total for failure in records.failures)
     count = len(records.failures)
-    detail = f"a node survived in {count - total_failures} of {count} failures"
-    if total_failures:
+    detail = f"a node survived in {count - without_survivor} of {count} failures"
+    if without_survivor:
         detail += f"; when none did, the job went back by {lost} steps in all"
     return Finding(KEEPS_STEPS, True, detail)
 
@@ -122,6 +123,7 @@ def samples_once(batches: list[list[list[int]]], dataset_size: int) -> Finding:
 
 
 def replays(errors: dict[int, float]) -> Finding:
+    # `errors` maps a step to the replay's distance from the job there (see REPLAY_ERROR_MAX).
     if not errors:
         return Finding(REPLAYS, None, _NEEDS_REPLAY)
     # An error that is NaN fails this test too.

@@ -45,13 +45,14 @@ from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Limits, 
 POLL_MIN_S = 0.05
 # The maximum interval between two polls of a rank. Polls also collect the data for learned limits.
 POLL_MAX_S = 10.0
-# A suspect rank is polled at least once in this fraction of the shortest limit. Every rank is
-# polled at least once in this fraction of the limit for stopped processes.
-CLOSE_POLL_SHARE = 0.1
+# The maximum interval between two polls of a suspect rank, as a fraction of the shortest limit.
+SUSPECT_POLL_SHARE = 0.1
+# The maximum interval between two polls of any rank, as a fraction of `HangPolicy.stopped_s`.
+STOPPED_POLL_SHARE = 0.1
 # If `due` has returned a rank and no view of it arrives, the rank is due again after this time.
 POLL_RETRY_S = 1.0
-# The shortest delay of the monitor that counts (R6), and how many such delays are remembered.
-LATENESS_MIN_S = 0.05
+# The shortest pause of the monitor that counts (R6), and how many such pauses are remembered.
+PAUSE_MIN_S = 0.05
 PAUSES_MAX = 16
 
 # These are states of a process, as /proc has them.
@@ -249,7 +250,7 @@ class HangJudge:
 
         If one of them may hang, all ranks are returned, to find out which rank waits for which.
         """
-        self._record_own_lateness(now)
+        self._record_own_pause(now)
         due = [rank for rank in self._ranks_not_hung() if now >= rank.poll_at]
         if any(self._expired_clock(rank, now) is not None for rank in due):
             due = self._ranks_not_hung()
@@ -342,8 +343,8 @@ class HangJudge:
         expired = [clock for clock in self._clocks(rank) if now >= self._hard_deadline(rank, clock)]
         return min(expired, key=lambda clock: self._hard_deadline(rank, clock), default=None)
 
-    def _record_own_lateness(self, now: float) -> None:
-        if self._wake_at is not None and now - self._wake_at >= LATENESS_MIN_S:
+    def _record_own_pause(self, now: float) -> None:
+        if self._wake_at is not None and now - self._wake_at >= PAUSE_MIN_S:
             self._pauses.append(_Pause(now, now - self._wake_at))
             self._pauses = self._pauses[-PAUSES_MAX:]
         self._wake_at = None
@@ -367,13 +368,13 @@ class HangJudge:
     def _poll_interval(self, rank: _Rank) -> float:
         """Return a polling interval short enough to catch a timeout that starts running now."""
         policy = self._policy
-        share = CLOSE_POLL_SHARE if rank.is_suspect else policy.soft_share
+        share = SUSPECT_POLL_SHARE if rank.is_suspect else policy.soft_share
         intervals = [POLL_MAX_S]
         if (shortest := self.limits.shortest()) is not None:
             intervals.append(shortest * share)
         # Only a poll shows that a process is stopped, so its clock starts up to one interval late.
         if policy.stopped_s is not None:
-            intervals.append(policy.stopped_s * CLOSE_POLL_SHARE)
+            intervals.append(policy.stopped_s * STOPPED_POLL_SHARE)
         if policy.uninterruptible_s is not None:
             intervals.append(policy.uninterruptible_s * share)
         return min(intervals)
@@ -410,7 +411,9 @@ class HangJudge:
             return overdue
         # A blocker within its own limits is left alone. One without limits is judged by `clock`.
         unlimited = [blocker for blocker in blockers if not self._has_limit(blocker)]
-        return [self._declare_hung(blocker, clock, now, rank.number) for blocker in unlimited]
+        return [
+            self._declare_hung(blocker, clock, now, blamed_by=rank.number) for blocker in unlimited
+        ]
 
     def _blocking_ranks(self, waiter: _Rank, clock: Clock) -> list[_Rank]:
         """Return the ranks that block `waiter`, or [] if `clock` is for its own state T or D."""

@@ -129,7 +129,7 @@ class Calls:
             case Finished():
                 if self._stages.get(rank) is _Stage.RUNNING:
                     self._stages[rank] = _Stage.FINISHED
-                return self._end_if_all_finished()
+                return self._send_over_if_all_finished()
             case StoreAt():
                 return [(other, message) for other in self._ranks_in(_Stage.RUNNING)]
 
@@ -193,7 +193,7 @@ class Calls:
         self._set_stage(ready, _Stage.RUNNING)
         return [(rank, begin) for rank in ready]
 
-    def _end_if_all_finished(self) -> list[Send]:
+    def _send_over_if_all_finished(self) -> list[Send]:
         finished = self._ranks_in(_Stage.FINISHED)
         if len(finished) < len(self._stages):
             return []
