@@ -48,7 +48,8 @@ from everstep.recovery.sharded import local_of
 
 # If the state is no larger than this, a check digests all of it. That takes a few milliseconds.
 DIGESTED_AT_ONCE_BYTES = 32 << 20
-# Another sweep follows only if the last one fetched less than this fraction of the one before.
+# Another sweep follows only if the last one fetched more than one chunk, but less than this
+# fraction of what the one before it fetched.
 SWEEP_SHRINK_FACTOR = 0.75
 # A sweep is given up if no chunk arrives or is found equal in this many steps in a row.
 IDLE_STEPS_MAX = 10
@@ -163,7 +164,7 @@ class CatchUp:
         )
         presence.log.info("recovering step=%d from=%s", move.lineage.step, donor.name)
         report = RecoveryReport(quorum_id=move.quorum.id, step=move.lineage.step, transport="http")
-        run = self._progress = _Progress(report, began_at, was_exact=False, sweep=None)
+        progress = self._progress = _Progress(report, began_at, was_exact=False, sweep=None)
         fetch = self._read(donor.address, key, pieces)
         try:
             with (
@@ -177,14 +178,14 @@ class CatchUp:
             self.has_written = bool(pieces.fetched)
         first_weights.unplaced_tensors = {}
         self.has_weights = True
-        run.sent_bytes = sum(fetch.report.bytes_from.values())
-        run.was_exact = len(choose(pieces)) == pieces.chunk_count
-        run.entered_exactly = run.was_exact
-        run.sweep = None if run.was_exact else _Sweep()
+        progress.sent_bytes = sum(fetch.report.bytes_from.values())
+        progress.was_exact = len(choose(pieces)) == pieces.chunk_count
+        progress.entered_exactly = progress.was_exact
+        progress.sweep = None if progress.was_exact else _Sweep()
         summary = (
             f"step={move.lineage.step} from={donor.name} "
             f"fetch_ms={(time.monotonic() - began_at) * 1e3:.1f} "
-            f"bytes={fetch.report.total_bytes} sent={run.sent_bytes} runs_along=yes"
+            f"bytes={fetch.report.total_bytes} sent={progress.sent_bytes} runs_along=yes"
         )
         return state, summary
 
@@ -204,7 +205,9 @@ class CatchUp:
         assert begun.quorum_id is not None
         sweep = self._progress.sweep
         self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
-        if begun.partial[begun.rank] is not Standing.FETCHING:
+        # The group's standing is the lowest of its ranks': it fetches while any of them does.
+        group_standing = begun.partial[begun.rank]
+        if group_standing is not Standing.FETCHING:
             return
         # `state_dict()` may be a collective, so a rank whose sweeps are over calls it too.
         own_state = self._state.save()
@@ -223,25 +226,25 @@ class CatchUp:
         pieces, fetch = self._background_fetch
         self._background_fetch = None
         fetch.stop()
-        run = self._progress
-        assert run is not None
-        assert run.sweep is not None
-        sweep = run.sweep
+        progress = self._progress
+        assert progress is not None
+        assert progress.sweep is not None
+        sweep = progress.sweep
         if pieces.fetched:
             # A weight and its optimizer state may depend on each other. So a chunk counts as
             # fetched only if its counterparts have arrived in the same step.
             sweep.fetched.update(map(pieces.name_of, pieces.fetched_in_whole_bundles()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
-        self._add_to_report(run, pieces)
+        self._add_to_report(progress, pieces)
         # `fetch.state` is set only if the fetch has completed, which completes the sweep.
         if fetch.state is not None or sweep.idle_steps >= IDLE_STEPS_MAX:
             fetched = len(sweep.fetched)
             is_shrinking = 1 < fetched < SWEEP_SHRINK_FACTOR * sweep.fetched_before
             sweeps_again = is_shrinking and fetch.state is not None
-            run.proven = sweep.equal
-            run.sweep = _Sweep(fetched_before=fetched) if sweeps_again else None
-        self.standing = Standing.FETCHING if run.sweep is not None else Standing.CHECKING
+            progress.proven = sweep.equal
+            progress.sweep = _Sweep(fetched_before=fetched) if sweeps_again else None
+        self.standing = Standing.FETCHING if progress.sweep is not None else Standing.CHECKING
 
     def check(self, begun: Beginning, donor_address: str) -> None:
         """Compare the state with that of the donor, which is waiting at the same vote.
@@ -249,13 +252,13 @@ class CatchUp:
         Like a collective, it raises PeerLost if the fetch from the donor fails, and StepInterrupted
         if a failure round aborts it.
         """
-        run = self._progress
-        assert run is not None
+        progress = self._progress
+        assert progress is not None
         assert begun.quorum_id is not None
         own_state = self._state.save()
         roles = roles_of(self._comparison)
         pieces = Pieces(
-            own_state, roles, _choose_unproven(run.proven), must_fit=False, tracks_changes=True
+            own_state, roles, _choose_unproven(progress.proven), must_fit=False, tracks_changes=True
         )
         key = loan_key(begun.quorum_id, begun.attempt_id, Moment.VOTE)
         fetch = self._read(donor_address, key, pieces)
@@ -268,15 +271,15 @@ class CatchUp:
             return
         except (RecoveryFailed, RemoteProtocolError) as error:
             raise PeerLost(f"recovery: {first_line(error)}", begun.donors[begun.rank]) from None
-        self._add_to_report(run, pieces)
+        self._add_to_report(progress, pieces)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
             # A plain value (not a tensor) that was right at the entry and differs now is taken to
             # be one that each group keeps for itself, so it is not loaded again. Plain values are
             # still loaded if the state was inexact, if weights were replaced, or for a part that
             # the script has made since the entry.
-            all_values_count = not run.was_exact or bool(pieces.repairs)
-            parts_with_values = own_state.keys() if all_values_count else self._state.new_parts
+            compares_all_values = not progress.was_exact or bool(pieces.repairs)
+            parts_with_values = own_state.keys() if compares_all_values else self._state.new_parts
             differing = [
                 name
                 for name in own_state
@@ -285,58 +288,60 @@ class CatchUp:
             ]
             self._state.load_parts(donors_state, differing)
         if lacking := pieces.unknown_parts or self._state.lacking_modules():
-            self._wait_for_script(run, begun.quorum_id, lacking)
-        elif roles or not run.entered_exactly:
-            self._update_standing(run, begun.quorum_id, pieces.repairs)
+            self._wait_for_script(progress, begun.quorum_id, lacking)
+        elif roles or not progress.entered_exactly:
+            self._update_standing(progress, begun.quorum_id, pieces.repairs)
         else:
             # No module or optimizer is registered, so weights cannot be told apart from tensors
             # that each group keeps for itself. Their differences are ignored.
-            self._update_standing(run, begun.quorum_id, ())
+            self._update_standing(progress, begun.quorum_id, ())
 
-    def _wait_for_script(self, run: _Progress, quorum_id: QuorumId, lacking: list[str]) -> None:
+    def _wait_for_script(
+        self, progress: _Progress, quorum_id: QuorumId, lacking: list[str]
+    ) -> None:
         """Give the script another step to create the `lacking` parts, up to LACKING_STEPS_MAX."""
-        run.was_exact = False
-        run.lacking_steps += 1
-        if run.lacking_steps >= LACKING_STEPS_MAX:
+        progress.was_exact = False
+        progress.lacking_steps += 1
+        if progress.lacking_steps >= LACKING_STEPS_MAX:
             detail = _LACKING.format(names=", ".join(lacking[:NAMED_MAX]))
             self._step_aside(quorum_id, Setback.ELSEWHERE, detail)
 
     def _update_standing(
-        self, run: _Progress, quorum_id: QuorumId, repairs: Sequence[Repair]
+        self, progress: _Progress, quorum_id: QuorumId, repairs: Sequence[Repair]
     ) -> None:
         """Decide from the weights that a check has replaced whether this rank may contribute."""
         # If the state was exact and this rank's optimizer has stepped since, the check tests that
         # step. Differences within the limit for rounding are then ignored.
-        tests_own_step = run.was_exact and run.has_stepped
+        tests_own_step = progress.was_exact and progress.has_stepped
         faults = [
             repair for repair in repairs if not tests_own_step or repair.roundings > ROUNDINGS_MAX
         ]
         if not faults or not self._comparison.expects_equal_weights:
-            if run.has_stepped:
+            if progress.has_stepped:
                 self.standing = Standing.WHOLE
-        elif run.was_repaired and run.has_stepped:
+        elif progress.was_repaired and progress.has_stepped:
             self._step_aside(quorum_id, Setback.UNSETTLED, _UNSETTLED.format(path=faults[0].path))
         else:
-            run.was_repaired = True
-            run.has_stepped = False
-        run.was_exact = True
+            progress.was_repaired = True
+            progress.has_stepped = False
+        progress.was_exact = True
 
     def step_ended(self, outcome: Outcome, *, is_whole: bool) -> None:
         self.stop_background_fetch()
-        run = self._progress
-        assert run is not None
-        run.has_stepped |= outcome.committed
+        progress = self._progress
+        assert progress is not None
+        progress.has_stepped |= outcome.committed
         if outcome.has_lost_state:
             # The others go on without this group.
-            run.was_exact = False
-            self._end_report(run, RecoveryOutcome.CUT_SHORT)
+            progress.was_exact = False
+            self._end_report(progress, RecoveryOutcome.CUT_SHORT)
         elif is_whole:
-            self._end_report(run, RecoveryOutcome.DONE)
+            self._end_report(progress, RecoveryOutcome.DONE)
             self._presence.log.info(
                 "caught up: this group contributes from step %d on, sent=%d seconds=%.2f",
                 outcome.step + 1,
-                run.sent_bytes,
-                run.report.seconds,
+                progress.sent_bytes,
+                progress.report.seconds,
             )
 
     def close(self) -> None:
@@ -362,27 +367,27 @@ class CatchUp:
     def _step_aside(self, quorum_id: QuorumId, setback: Setback, detail: str) -> None:
         self._presence.feed(StepAside(quorum_id, setback, detail))
 
-    def _add_to_report(self, run: _Progress, pieces: Pieces) -> None:
+    def _add_to_report(self, progress: _Progress, pieces: Pieces) -> None:
         """Add a fetch's figures to the recovery report that the heartbeats carry."""
-        before = run.report
-        run.sent_bytes += sum(pieces.report.bytes_from.values())
-        seconds = time.monotonic() - run.began_at
-        run.report = msgspec.structs.replace(
+        before = progress.report
+        progress.sent_bytes += sum(pieces.report.bytes_from.values())
+        seconds = time.monotonic() - progress.began_at
+        progress.report = msgspec.structs.replace(
             before,
             done_bytes=min(before.total_bytes, before.done_bytes + pieces.report.done_bytes),
-            bytes_per_s=round(run.sent_bytes / seconds),
+            bytes_per_s=round(progress.sent_bytes / seconds),
             seconds=seconds,
             digest_errors=before.digest_errors + pieces.report.digest_errors,
         )
         self._publish_report()
 
-    def _end_report(self, run: _Progress, outcome: RecoveryOutcome) -> None:
-        before = run.report
-        run.report = msgspec.structs.replace(
+    def _end_report(self, progress: _Progress, outcome: RecoveryOutcome) -> None:
+        before = progress.report
+        progress.report = msgspec.structs.replace(
             before,
             outcome=outcome,
             done_bytes=before.total_bytes if outcome is RecoveryOutcome.DONE else before.done_bytes,
-            seconds=time.monotonic() - run.began_at,
+            seconds=time.monotonic() - progress.began_at,
         )
         self._publish_report()
 

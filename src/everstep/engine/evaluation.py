@@ -130,6 +130,7 @@ class Evaluation:
             self._me = presence.replica.member
             self._quorum = presence.replica.quorum
         if self._me not in (*members, *listeners):
+            # The others do not expect this group, as it has missed the last step. It works alone.
             members = (self._me,)
             listeners = ()
         # The members with a share come first, and then the listeners. Below, a member's *number* is
@@ -221,6 +222,7 @@ class Evaluation:
             listeners = range(self._share_count, len(self._members))
             self._exchange_bytes("begun", b"", listeners, timeout_s=0.0)
         elif not self._await_beginning():
+            # This listener gets no shares, so `run` evaluates all of them itself.
             return self._shares_on_all_ranks({})
         # Ranks that each hold a part of the model have no way to agree on a retry.
         may_try_again = self._copies is not None or self._presence.group_size == 1
@@ -244,7 +246,8 @@ class Evaluation:
             ]
             # Were all shares evaluated with the same buffers? That always holds for a single share.
             used_same_buffers = len(have_buffers) < 2 or all(have_buffers)
-            if used_same_buffers or source in shares or not may_try_again:
+            source_has_answered = source in shares
+            if used_same_buffers or source_has_answered or not may_try_again:
                 break
             # The source has died before all had its buffers. The next member takes its place.
             # The changed name gives the retry its own keys in the stores.

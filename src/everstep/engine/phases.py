@@ -35,8 +35,8 @@ class Phases:
 
     def __init__(self) -> None:
         self._open_section = NO_SECTION
-        # The monitor learns a section's timeout from its past durations. `is_judged` turns that off
-        # for these waits for other groups, because the lighthouse finds a stuck group.
+        # The monitor usually learns a section's timeout from its past durations. `is_judged` says
+        # that another component judges the section: in these, the lighthouse finds a stuck group.
         for name in (REDUCTION, VOTE):
             here.describe(name, waits=True, is_judged=True)
         # WAITING also covers the wait for groups that restart, however long that takes.

@@ -68,7 +68,7 @@ class Notifier:
         # The exit code and the reason of the group that ended last on this node.
         self._exit_code: int | None = None
         self._why_ended = ""
-        # If this is True, another agent can send the notification.
+        # Whether the lighthouse has heard of that end, and so can give its alarm to any agent.
         self._lighthouse_knows_end = False
 
     @contextlib.contextmanager
@@ -152,9 +152,10 @@ class Notifier:
         self._last_error = str(error)
         if not isinstance(error, LighthouseUnreachable):
             # This is no outage: the lighthouse answers, but it is of release 0.2.0 or does not know
-            # the job. A lighthouse that replaces another never learns of a job that has ended, so
-            # an agent must report that end. `_last_answer` is kept, since its turn says which one.
+            # the job.
             self._outage_since = None
+            # `_last_answer` is kept for its turn. A lighthouse that replaces another never learns
+            # of a job that has ended, so the agent with turn 0 reports that end (`_poll_at_end`).
 
     def _send(self, alarm: Alarm, body: str) -> None:
         assert self._sender is not None
@@ -233,7 +234,7 @@ class Notifier:
             self._poll(is_last=True)
             return
         # The lighthouse does not answer, so only the agent with turn 0 notifies. If the lighthouse
-        # knew that the group had ended, the notification has been sent already.
+        # knew that the group had ended, it was up to the lighthouse to hand out that alarm.
         if self._exit_code is None or self._turn != 0 or self._is_end_left_to_others:
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(

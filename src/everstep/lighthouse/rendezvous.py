@@ -50,6 +50,7 @@ GROUPS_MAX = 20_000
 LOGS_TIMEOUT_S = 5.0
 LOGS_NODES_MAX = 16
 
+# The class `Job` runs any state machine with its links: here that of a rendezvous, not of a job.
 Rendezvous = Job[RendezvousMachine]
 
 log = logging.getLogger("everstep.lighthouse")
@@ -233,6 +234,7 @@ class RendezvousServer:
         # Register the agent with the job before it has workers, so that it gets each Incident, a
         # line that every node writes into its log.
         self._pass_to_job(link, WorkersRunning(()))
+        # `book` records the job's agents: which group each runs, and what it has launched.
         self._jobs.orders(self._job_of[link]).book.came(link, hello.group, hello.node)
         return rendezvous
 

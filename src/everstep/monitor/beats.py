@@ -42,7 +42,8 @@ from everstep.settings.worker_environment import monitor_paths
 # Once NAMES_MAX rows are in use, a thread's further sections share one row, which has this name.
 UNWATCHED = "<not watched>"
 MAIN_THREAD = 0
-# The page's last row is a dummy.
+# Of the page's ROWS_MAX rows, the first NAMES_MAX are for named sections. The few after them are
+# the UNWATCHED rows, except for the very last, which is a dummy.
 _REAL_ROWS = ROWS_MAX - 1
 
 _log = logging.getLogger("everstep.monitor")
@@ -176,10 +177,11 @@ class Beats:
             # The new page keeps its own magic number, pid, step counters and safety factor.
             header_between_pid_and_steps = slice(page.W_PID + 1, page.W_STEP_PIPE)
             all_rows = slice(page.HEADER_WORDS, None)
-            factor = words[page.W_SAFETY_FACTOR]
+            # The agent has written the factor, which lies within the copied part of the header.
+            agents_factor = words[page.W_SAFETY_FACTOR]
             for part in (header_between_pid_and_steps, all_rows):
                 words[part] = self.words[part]
-            words[page.W_SAFETY_FACTOR] = factor
+            words[page.W_SAFETY_FACTOR] = agents_factor
             self.words = words
 
     @property
