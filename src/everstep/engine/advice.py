@@ -9,7 +9,8 @@ from everstep.engine.stepper import StepResult
 if TYPE_CHECKING:
     from everstep.engine.engine import Engine
 
-# The reasons with which the engine votes no if the script has reduced something without a `step()`.
+# The reasons with which the engine votes no if the script has reduced something without a `step()`:
+# SKIPPED if it has reduced gradients, and BETWEEN_STEPS if only tensors of its own.
 SKIPPED = "this step was skipped: a GradScaler found infinities, or step() was never called"
 BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
 
@@ -56,12 +57,14 @@ class Advice:
     def step_decided(self, decision: StepResult) -> None:
         """Log why a step did not commit. The same reason is not logged twice in a row."""
         if not decision.committed:
+            # `decision.step` counts the committed steps, so the one that failed is the next.
             if decision.why not in (self._last_abort_reason, BETWEEN_STEPS):
                 self._warn("step %d not committed: %s", decision.step + 1, decision.why)
             self._last_abort_reason = decision.why
         elif self._last_abort_reason != SKIPPED:
             # SKIPPED is remembered across commits, since a loop may skip a step in each iteration.
             self._last_abort_reason = ""
+        # Were fewer groups left at the end of the step than had taken part in its first reduction?
         has_lost_group = decision.first_reduction_groups > decision.participants > 0
         has_script_reduction = self._engine.step_so_far.has_script_reduction
         if has_lost_group and has_script_reduction and self.may_warn_of_counts:

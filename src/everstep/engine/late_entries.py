@@ -41,7 +41,7 @@ class LateEntries:
         self.lacking = [name for name in self.lacking if not self._has_submodule(name)]
 
     def end_step(self) -> None:
-        """Copy the values once more, and drop the rest. They are outdated after this step."""
+        """Fill in one last time. Drop the values that still wait, since this step outdates them."""
         self.fill_in()
         self._values = {}
 

@@ -159,7 +159,7 @@ class _Staging:
 
     def __init__(self, layout: list[tuple[torch.Size, torch.dtype]], device: torch.device) -> None:
         # The flags come first, one byte for each tensor. Each size is rounded up to the alignment.
-        # `starts` has one more entry than `sizes`, which is the total number of bytes.
+        # `starts` ends with an extra entry: the total number of bytes.
         sizes = [len(layout), *(shape.numel() * dtype.itemsize for shape, dtype in layout)]
         padded_sizes = (size + -size % _ALIGNMENT for size in sizes)
         starts = [0, *itertools.accumulate(padded_sizes)]
@@ -201,13 +201,14 @@ class _Staging:
         """
         is_taken = self.flags_of(snapshot) == 1
         if earlier is not None:
-            # Count the changed words from the beginning up to the end of each tensor.
-            changed_words = (self.words != self.words_of(earlier)).cumsum(0)
-            totals = changed_words[self._word_counts.cumsum(0) - 1]
+            # Take a running count of the changed words, and read it at each tensor's last word.
+            running_count = (self.words != self.words_of(earlier)).cumsum(0)
+            last_words = self._word_counts.cumsum(0) - 1
+            totals = running_count[last_words]
             changed_per_tensor = totals.diff(prepend=totals.new_zeros(1))
             is_taken &= changed_per_tensor == 0
-        has_word = is_taken.repeat_interleave(self._word_counts, output_size=len(self.words))
-        torch.where(has_word, self.words_of(snapshot), self.words, out=self.words)
+        takes_word = is_taken.repeat_interleave(self._word_counts, output_size=len(self.words))
+        torch.where(takes_word, self.words_of(snapshot), self.words, out=self.words)
 
 
 class Broadcast:

@@ -2,8 +2,9 @@
 
 Such a joiner is a *partial* member, and the other members are *whole*. A partial member takes part
 in every operation and gets every result, but contributes nothing: its input is replaced by the
-neutral element, such as 0 for a sum. In this view it has the same rank as the last whole member. So
-the reductions of a step need not know about partial members.
+neutral element, such as 0 for a sum. So the reductions of a step need not know about partial
+members. This view's size and ranks count only the whole members. A partial member needs a valid
+rank too, and borrows that of the last whole member.
 """
 
 import dataclasses

@@ -294,9 +294,9 @@ class _Run:
             raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
         # The culprit is the rank whose failure ended the attempt. Other errors are consequences.
         self._log_error(logging.ERROR if is_culprit else logging.DEBUG)
-        is_first_rank = self._group.rank == begin.ranks[0]
+        logs_for_all = self._group.rank == begin.ranks[0]
         _log.log(
-            logging.WARNING if is_first_rank else logging.INFO,
+            logging.WARNING if logs_for_all else logging.INFO,
             "restart %d%s after %.0f ms%s; %s",
             begin.number,
             "" if limit is None else f" of {limit}",
@@ -392,8 +392,10 @@ class _Run:
     def _clean_up(self) -> None:
         """Free all that the failed attempt left behind, except what the script keeps on purpose."""
         self._ended_at = time.monotonic()
-        # This makes all collectives fail. The process ends if the rest exceeds `end_timeout_s`.
+        # `begin_clean_up` makes all collectives fail, and sets a deadline: the process ends if this
+        # method takes longer than `end_timeout_s`.
         self._interrupter.begin_clean_up()
+        # Run the clean-ups that were registered with `at_early_end` (interrupt.py), newest first.
         callbacks = self._interrupter.early_end_callbacks
         while callbacks:
             callback = callbacks.pop()

@@ -149,7 +149,8 @@ class _ReplicaGroup(Accelerated):
         self._loader: _TrainingLoader | None = None
         # The script's call of `init_trackers`, deferred until this is the main process.
         self._open_trackers: Callable[[], object] | None = None
-        # This is the number of processes that train when all groups are there.
+        # The base class has set `num_processes` to 1, but accelerate paces the scheduler by it. So
+        # set it to the number of processes that train when all groups are there.
         self._set_num_processes(announced_workers(manager))
         override_methods(
             accelerator,

@@ -150,12 +150,13 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
         if options.is_given(name) and not getattr(options, name):
             raise ConfigError(f"{options.named(name)} is empty: give it a value, or leave it out")
     conf = _rendezvous_conf(options)
+    # This node's number comes from a scheduler such as Slurm, unless --node-rank gives it.
     placement = scheduled(machine.environ)
     if options.is_given("node_rank"):
         placement = NodePlacement(number=options.node_rank, is_default_rank=True)
     meeting = where_to_meet(options, placement.number, machine)
     groups = group_ids(options, placement, meeting, machine.hostname)
-    workers = _workers_per_node(options, len(groups), machine)
+    workers_per_group = _workers_per_group(options, len(groups), machine)
     host = options.local_addr or machine.hostname
     spec = conf.spec(
         node_id=f"{host}_{machine.pid}",
@@ -166,14 +167,17 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
     policy = _restart_policy(options, groups)
     run_as = _run_as(options)
     python = spelling.path(spelling.variable(machine.environ, "PYTHON_EXEC")) or machine.python
-    may_move = may_change_group(options, placement, groups)
+    # Whether the lighthouse may send this node to another group that lacks a node.
+    any_group = (
+        may_change_group(options, placement, groups) and spec.ranks is not RankPolicy.INFRASTRUCTURE
+    )
     node = msgspec.structs.replace(
         spec,
         machine=options.node_name or conf.node_id or host,
         max_restarts=_max_restarts(options),
         role=options.role,
-        local_world_size=workers,
-        any_group=may_move and spec.ranks is not RankPolicy.INFRASTRUCTURE,
+        local_world_size=workers_per_group,
+        any_group=any_group,
         groups_to_choose_from=groups_to_choose_from(options, placement, groups),
         min_healthy=options.min_nodes if policy is RestartPolicyName.MIN_HEALTHY else 0,
         failures_max=options.max_node_failures,
@@ -362,7 +366,7 @@ def monitor_settings(options: ParsedOptions) -> MonitorSettings:
     )
 
 
-def _workers_per_node(options: ParsedOptions, groups: int, machine: Machine) -> int:
+def _workers_per_group(options: ParsedOptions, groups: int, machine: Machine) -> int:
     """Return how many workers each replica group has on this node.
 
     For `auto` and `gpu` that is the group's share of the devices.

@@ -94,9 +94,10 @@ def target(
     job = settings.job_id
     token = settings.token
     given_job = named_job(job_id)
-    is_incomplete = token is None or url is None
-    local = _find_local_lighthouse(url, given_job) if is_incomplete else None
+    lacks_token_or_url = token is None or url is None
+    local = _find_local_lighthouse(url, given_job) if lacks_token_or_url else None
     if local is not None:
+        # If the user has given neither token nor address, use the token file of the job found here.
         if token is None and url is None and local.token_file:
             token = job_token(token_file=local.token_file)
         url = url or local.url
@@ -112,9 +113,10 @@ def target(
             f"which lighthouse? No job {which} runs here ({hint}): "
             "set EVERSTEP_LIGHTHOUSE, or give host:port"
         )
+    # A job with failover leaves its nodes' addresses in a file on this machine.
     known = known_nodes.last_seen_at(url, job) if settings.lighthouse else None
     if known is not None:
-        # The job has failover. The node that the user named may be dead, so add the job's others.
+        # The node that the user named may be dead, so add the job's others.
         voter_urls = [f"http://{voter}" for voter in known.voters]
         url = ",".join(dict.fromkeys([*url.split(","), *voter_urls]))
         if token is None and known.has_own_token:

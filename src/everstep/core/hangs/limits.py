@@ -10,7 +10,8 @@ three sources, in this order of precedence:
 3. It is *learned*: by default five times the longest interval that a rank remembers (learning.py).
 
 A remembered interval decays, with a half-life of 100 times its own length. So a single slow step is
-forgotten, while a slow phase that recurs within 200 times its length always stays within its limit.
+forgotten. A slow phase that recurs within two half-lives still stays within its limit: a quarter of
+it is remembered, and five times that is longer than the phase.
 """
 
 import dataclasses
@@ -77,7 +78,7 @@ class Limits:
         """Return the limit in seconds, or None if there is none.
 
         `is_mixed` asks for `mixed_floor_s`. It is set for sections that hold arbitrary code, and
-        for the first sections of a process.
+        for a process's first sections of each name, which may be slow (see WARM_UP).
         """
         policy = self._policy
         learned = self._learned.get(key)
@@ -96,7 +97,10 @@ class Limits:
         return learned.seconds(policy.safety_factor, policy.floor_s)
 
     def is_learned(self, key: str) -> bool:
-        """Return whether this limit is left to learning, since nobody gave or calculated it."""
+        """Return whether this limit is left to learning, since nobody gave or calculated it.
+
+        That is true even if nothing has been learned yet, and the key is not in `_learned`.
+        """
         return key not in self._calculated and key not in self._policy.given
 
     def is_unlimited_on_purpose(self, key: str) -> bool:
