@@ -165,8 +165,8 @@ class Job:
                 steps += [it for it in parse(text) if isinstance(it, Step) and it.counts]
         for step in sorted(steps, key=lambda it: it.at):
             self._last_step_of[step.node, step.local_rank] = step
-            # Every worker reports each step, but it must count once. So of a sharded model only the
-            # first part counts.
+            # Every worker reports each step. To count it once, recognize it by `after`, the digest
+            # of the new weights. Each part of a sharded model has its own digest, so use part 0.
             is_known = any(known.weights == step.after for known in self._recent_steps)
             if step.part == 0 and not is_known:
                 self._recent_steps.append(_JobStep(step.at, weights=step.after))

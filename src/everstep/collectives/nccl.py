@@ -329,6 +329,7 @@ class NcclWork:
             # Read this after asking the GPU. If it is False, the operation ended before any abort.
             if not group.is_condemned:
                 self._is_valid = True
+            # Without a valid result, wait for the end of the abort, which may yet mark it valid.
             if self._is_valid or was_aborted:
                 self._work = None
                 group.forget(self)
@@ -353,7 +354,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         super().__init__(membership)
         # Once this is set, each result is known to be valid or not.
         self.abort_done = threading.Event()
-        # `cut` sets this. An operation that has not ended by then never will.
+        # An operation that has not ended by this time never will. `cut` sets it.
         self.abort_deadline = math.inf
         self._gpu = gpu
         self._nccl: torch_private.TorchNccl | Alone | None = None
@@ -438,7 +439,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
             self.abort_done.set()
 
     def drain(self, deadline: float) -> bool:
-        return super().drain(deadline) or self.give_up()
+        if not super().drain(deadline):
+            self.give_up()
+        return True
 
     def give_up(self) -> NoReturn:
         """Raise LocalProtocolError, because an operation on a GPU cannot be abandoned.

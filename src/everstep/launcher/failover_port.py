@@ -75,8 +75,8 @@ def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str
     host = settings.options.local_addr or next(filter(None, local_addresses), None)
     if host is not None:
         return joined((host, port.number))
-    # On Debian and Ubuntu a machine resolves its own name to a loopback address. Other machines
-    # resolve it correctly, so use the name itself.
+    # No route was found, or only over loopback: on Debian and Ubuntu a machine resolves its own
+    # name to a loopback address. Other machines resolve it correctly, so use the name itself.
     if port.endpoint:
         return joined((_host_of(port.endpoint), port.number))
     for endpoint in settings.meeting.endpoints:

@@ -90,9 +90,9 @@ class Lighthouse:
     def __init__(self, settings: LighthouseSettings) -> None:
         self._settings = settings
         # Where the jobs' journals are stored: in a directory, in etcd, or nowhere.
-        self._state: StateDir | EtcdState | None = (
-            EtcdState(settings.state) if settings.state else None
-        )
+        self._state: StateDir | EtcdState | None = None
+        if settings.state:
+            self._state = EtcdState(settings.state)
         if settings.state_dir is not None:
             self._state = StateDir(settings.state_dir)
         self._jobs: Jobs | None = None

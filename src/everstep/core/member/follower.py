@@ -59,8 +59,9 @@ from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 
 # A follower sends its leader a beat at least this often.
 BEAT_S = 0.125
-# A follower in doubt sets `_resend_failure_at` to this. Any time will do: only the leader resends.
-IN_DOUBT = 0.0
+# After a failed collective, a follower sets `_resend_failure_at` to this, which makes `is_in_doubt`
+# true. The time itself does not matter, since only the leader resends a failure.
+_ANY_TIME = 0.0
 
 
 class Follower(ReplicaState):
@@ -199,13 +200,13 @@ class Follower(ReplicaState):
         had_state = self.lineage is not None
         if had_state and view.lineage is not None and view.lineage.step == self.step + 1:
             self.stopwatch.steps += 1
-        gets_state = self.lineage is None and view.lineage is not None
+        gets_state = not had_state and view.lineage is not None
         has_fetched = self._has_reported(StateRecovered, view.quorum_id)
         # If the group gets a lineage without having fetched anything in this quorum, it starts the
         # job from its own initial state. Then there is nothing to apply.
         if gets_state and has_fetched:
             self._has_to_apply = True
-        if view.evictions != self.evictions and self.lineage is not None:
+        if had_state and view.evictions != self.evictions:
             # The group has lost its state.
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
         is_new_round = view.round != self.round
@@ -247,7 +248,7 @@ class Follower(ReplicaState):
         self.donors_named = view.donors_named
         # The leader may have sent this view before it heard of this rank's own failure.
         has_failed = self._has_reported(CollectiveFailed, view.quorum_id)
-        self._resend_failure_at = IN_DOUBT if view.is_in_doubt or has_failed else None
+        self._resend_failure_at = _ANY_TIME if view.is_in_doubt or has_failed else None
 
     def _has_reported(self, event_type: type, occasion: object) -> bool:
         """Return whether this rank has reported such an event in this quorum, attempt or unit."""
@@ -287,7 +288,7 @@ class Follower(ReplicaState):
                 if self.is_frozen or event.quorum_id != quorum_id:
                     return []
                 self._reported[CollectiveFailed] = quorum_id
-                self._resend_failure_at = IN_DOUBT
+                self._resend_failure_at = _ANY_TIME
                 fields: dict[str, object] = {
                     "quorum": str(quorum_id),
                     "peer": peer,
@@ -299,7 +300,7 @@ class Follower(ReplicaState):
                 if event.quorum_id != quorum_id:
                     return []
                 self._reported[CollectiveFailed] = quorum_id
-                self._resend_failure_at = IN_DOUBT
+                self._resend_failure_at = _ANY_TIME
             case AskToLeave():
                 self.wants_to_leave = True
             case ReadyToJoin() | Leave() | LookForDonor():

@@ -137,7 +137,8 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     contributors: int
     # A digest of who contributed what, and of how each unit came about.
     samples: bytes = b""
-    # A digest of how much each member has drawn. It must be the same on every rank of a group.
+    # A digest of only how much each member has drawn. Unlike `samples`, it must be the same on
+    # every rank of a group.
     shares: bytes = b""
     # A digest (62 bits at most) of a part of this rank's weights, or None to skip the comparison.
     weights: int | None = None
@@ -449,6 +450,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     is_frozen: bool
     # A collective has failed, and the lighthouse has not decided yet.
     is_in_doubt: bool
+    # The group has left, or the leader's script is at its end.
     has_left: bool
     others_stay: bool
     # The vote has shown that weights differ, and every rank must find out whose.
@@ -462,7 +464,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     needs_all_at_once: bool = False
     donor: Donor = Donor()
     donors_named: int = 0
-    # This is Replica.is_departing. `has_left` is also set once the leader's script is at its end.
+    # The group is asked to leave or has left (Replica.is_departing).
     is_departing: bool = False
 
 
@@ -474,7 +476,7 @@ class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
 
     # Its serial number among all attempts of this start of the group, counted from 1.
     number: int
-    # The attempt itself. Messages keep the names of their fields.
+    # The attempt itself, not a batch of data. A message's fields are never renamed.
     batch: AttemptId
 
 

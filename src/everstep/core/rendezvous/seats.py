@@ -75,6 +75,7 @@ class Seats:
 
         The training is complete, unless `is_stopped` says that an operator has ended it.
         """
+        # Seated nodes get `was_spare` too: with it, an agent that waits to start exits with 0.
         self._end = self._end or RendezvousClosed(why, was_spare=True, is_stopped=is_stopped)
         links = self._roster.links([*self._seat_of, *self._barrier.clear()])
         return [SendToNodes(self._end, links)]

@@ -56,10 +56,10 @@ class Vacancies:
         if not candidates:
             return None
         lacking, best = min(candidates)
-        home = self._by_group.get(group)
-        # A group that lacks no node comes after every other.
-        home_priority = (home.lacking, group) if home is not None else (NODES_MAX, "")
-        if (lacking, best) >= home_priority:
+        own_vacancy = self._by_group.get(group)
+        # The lowest key wins. If the node's own group lacks no node, it comes after every other.
+        own_key = (own_vacancy.lacking, group) if own_vacancy is not None else (NODES_MAX, "")
+        if own_key <= (lacking, best):
             return None
         # A node is now on its way to `best`, so no other is sent there for another `min_age_s`.
         self._by_group[best] = _Vacancy(lacking, now)

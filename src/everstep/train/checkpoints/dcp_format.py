@@ -58,8 +58,8 @@ def leaves(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, object]
 def _is_flattened(items: Sequence[object]) -> bool:
     """Return whether `leaves` descends into this list or tuple.
 
-    It does if there is a tensor at any depth. It also descends into a list that holds a mapping, or
-    an item that is itself flattened.
+    For a tuple, it does only if there is a tensor at any depth. For a list, it also does if an item
+    is a mapping, or is itself flattened.
     """
     is_list = isinstance(items, list)
     if is_list and any(isinstance(item, Mapping) for item in items):
@@ -118,8 +118,7 @@ class PartWriter:
 
     def finish(self) -> None:
         """Write the small pieces that have been held back. More data may be added afterwards."""
-        pieces, self._small_pieces = self._small_pieces, bytearray()
-        self._write_blocks(memoryview(pieces))
+        self._write_small_pieces()
 
     def write(self, data: bytes | memoryview) -> int:
         """Append bytes to the current part. `torch.save` calls this, as it would on a file."""
@@ -140,12 +139,16 @@ class PartWriter:
         self._digest.update(view)
         self._size += len(view)
         if len(view) >= _SMALL_BYTES:
-            self.finish()
+            self._write_small_pieces()
             self._write_blocks(view)
             return
         self._small_pieces += view
         if len(self._small_pieces) >= _BLOCK_BYTES:
-            self.finish()
+            self._write_small_pieces()
+
+    def _write_small_pieces(self) -> None:
+        pieces, self._small_pieces = self._small_pieces, bytearray()
+        self._write_blocks(memoryview(pieces))
 
     def _write_blocks(self, view: memoryview) -> None:
         for start in range(0, len(view), _BLOCK_BYTES):
