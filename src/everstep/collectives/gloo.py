@@ -226,6 +226,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self._bind_host = bind_host
         self._threads = threads
         if membership.size > 1:
+            # Plain TCP connections beside Gloo's, for the vote on whether a step commits.
             self.wires = Wires(membership)
         self._gloo: torch_private.TorchGloo | None = None
         self._device: object = None
@@ -310,7 +311,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
         """Wake a build that waits for its peers to connect, and so has no socket to sever."""
         if self._listen_address is not None and self._rank_by_address and not self._has_woken_build:
             self._has_woken_build = True
-            knock(self._listen_address, self._rank_by_address.values())
+            # Connect to our own listener as each peer, and disconnect. Gloo takes them for dead.
+            knock(self._listen_address, ranks=self._rank_by_address.values())
 
     def _close_duplicates(self) -> None:
         while self._duplicates:
@@ -463,6 +465,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         assert self.wires is not None
         host, _ = self._listen_address
         vote_port = self.wires.open(host)
+        # `payloads` holds only our own so far. Below it gets every member's.
         (own_payload,) = self.payloads
         own = _Introduction(joined(self._listen_address), gloo_value, vote_port, own_payload)
         members = list(map(_decode, self._gather("members", _encode(own))))

@@ -202,6 +202,7 @@ class GradientReduction:
     def _copy_results(self, buffer: _Buffer) -> None:
         gradients = self._gradients()
         if _are_all_dense(gradients):
+            # This member has marked every parameter as dense, so the sums need not be read.
             copy_each(gradients, buffer.views)
             return
         # `abs` makes the marks real if the bucket's dtype is complex.
@@ -266,8 +267,8 @@ def make_buckets(
     bytes_left = sum(local_part(parameter.detach()).nbytes for parameter in parameters)
     for parameter in reversed(list(parameters)):
         key = (parameter.dtype, parameter.device)
-        is_first_bucket = len(buckets) <= 1
-        limit = FIRST_BUCKET_BYTES if is_first_bucket else BUCKET_BYTES
+        has_second_bucket = len(buckets) >= 2
+        limit = BUCKET_BYTES if has_second_bucket else FIRST_BUCKET_BYTES
         index = open_bucket.get(key)
         if index is None or (sizes[index] >= limit and bytes_left >= REMAINDER_MIN_BYTES):
             index = len(buckets)

@@ -23,8 +23,9 @@ from aiohttp.typedefs import Middleware
 from everstep.net.peer_auth import set_tcp_options
 
 BACKLOG = 4096
-# A connection that begins no request is cut after twice this time at most.
-# Links (the clients' WebSockets) and event streams are exempt.
+# aiohttp closes a connection that is idle for this long after a response. `Connection` cuts any
+# that has begun no request after twice this time. Links (the clients' WebSockets) and event streams
+# are exempt.
 KEEPALIVE_TIMEOUT_S = 15.0
 # The maximum size of one request. On a link it covers all bytes until the client is authenticated.
 REQUEST_BYTES_MAX = 32 << 10
@@ -196,6 +197,7 @@ async def enforce_limits(
         # The 413 is sent. aiohttp would send a second response and close, so wait for the cut.
         await connection.lost.wait()
         return web.Response()
+    # This deadline covers the handler. The one in `finally` covers the wait for the next request.
     if request.path in _LONG_LIVED_PATHS:
         connection.cancel_deadline()
     else:

@@ -141,6 +141,8 @@ def _differences(
     elif isinstance(local, Mapping) or (
         is_exact and isinstance(peer, TensorNode | Sharded | Mapping)
     ):
+        # The two are of different kinds. Either only this member has a mapping here, or only the
+        # peer has a tensor or a mapping. The latter is allowed without `is_exact`.
         yield f"{path} is a {type(local).__name__} here and a {_describe_peer(peer)} {peer_label}"
 
 

@@ -60,14 +60,15 @@ class ShardQueue:
             # `draws` counts all batches that the member has read, and `further` those of them that
             # are from its second shard.
             drawn = (reading.draws - reading.further, reading.further)
-            finished_shards = path[: reading.ended]
-            reached_shards = path[: reading.ended + 1]
+            finished_count = reading.ended
+            finished_shards = path[:finished_count]
+            reached_shards = path[: finished_count + 1]
             for shard, batches in zip(reached_shards, drawn, strict=False):
                 self._begin(shard)
                 self.begun[shard] += batches
             for shard in finished_shards:
                 del self.begun[shard]
-            unfinished = path[reading.ended :]
+            unfinished = path[finished_count:]
             self.readers[reader] = unfinished[0] if unfinished else NO_SHARD
 
     def _begin(self, shard: int) -> None:

@@ -150,7 +150,8 @@ class Council:
         self._attendance = Attendance((), now)
         # When a leader was last known.
         self.leader_known_at = now
-        # For each voter whose address has answered since then: whether it is proved dead.
+        # What each voter's address has answered since then, by the voter's id. False: the voter
+        # itself has answered. True: a new agent has, so the voter is dead. No entry: no answer.
         self._is_dead: dict[str, bool] = {}
 
     @property
@@ -160,7 +161,8 @@ class Council:
     @property
     def missing_voters(self) -> list[Peer]:
         """The voters that are dead, or have not been heard since the leader was lost."""
-        return [v for v in self.voters if v != self.me and self._is_dead.get(v.id, True)]
+        alive = {voter_id for voter_id, is_dead in self._is_dead.items() if not is_dead}
+        return [voter for voter in self.voters if voter != self.me and voter.id not in alive]
 
     def may_exit(self, now: float) -> bool:
         """Return whether this agent can end without costing the others their majority."""
@@ -200,7 +202,7 @@ class Council:
         if now < self._poll_at:
             return out
         self._found_if_due(now)
-        if self._is_majority_dead(now):
+        if self._should_force_lead(now):
             self._force_lead(now, is_ordered=False)
         self._sync_with_raft(now)
         out += self._do_leader_duties(now) if self.raft.leads else self._poll_for_leader(now)
@@ -261,7 +263,8 @@ class Council:
     def _on_view(self, letter: Letter, view: View, now: float) -> list[Post]:
         sender = letter.sender
         if sender.id == self.me.id:
-            # This agent has polled itself, under another of its addresses.
+            # This agent has polled itself, under another of its addresses. Noted as empty, that
+            # address would count as one more node without a council.
             self.search.note_silent(view.asked_at)
             return []
         if view.is_answer:
@@ -397,7 +400,7 @@ class Council:
             self.id = self.me.id
             self.raft.lead_alone(term=1, entry=Entry(), now=now)
 
-    def _is_majority_dead(self, now: float) -> bool:
+    def _should_force_lead(self, now: float) -> bool:
         """Return whether this agent is to force the lead, since no election can ever succeed.
 
         That needs an answer from every voter's address, and proof that half or more are dead.
@@ -512,5 +515,6 @@ def _phase_of(entry: Entry) -> JobPhase:
         return JobPhase.TRAINS if entry.is_record_lost else JobPhase.NEW
     if record.ended:
         return JobPhase.ENDED
-    # Unless `forgotten` is None, some group outside of the record's quorum may hold state.
+    # `forgotten` names the groups outside of the record's quorum that may hold state. An empty
+    # tuple counts too: it means that their names are unknown.
     return JobPhase.TRAINS if record.history or record.forgotten is not None else JobPhase.NEW

@@ -53,14 +53,15 @@ class Admission:
         self._detector = state.detector
         self._reconfigurer = reconfigurer
         self._workers = workers
-        # A contender is a process that claims the replica_id of a connected process. If the latter
-        # is heard after this time, it is certainly alive, and the contender is refused. The key is
-        # the contender's nonce, the id of its process.
+        # A contender is a process that claims the replica_id of a connected process. This maps the
+        # contender's nonce (the id of its process) to a time. If the connected process is heard
+        # after that time, it is certainly alive, and the contender is refused.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         self._last_joiner_of: dict[str, MemberId] = {}
 
     def hello(self, link: int, hello: Hello, now: float) -> list[Effect]:
         """Refuse the process, or welcome it as a member or as a joiner."""
+        # The process's quorum, the newest that it has heard of, and its failure round.
         ids = (hello.report.quorum_id, hello.report.newest, hello.round)
         if any(known is not None and known.epoch > EPOCH_MAX for known in ids):
             return [Close(link, f"the Hello names an epoch above the maximum of {EPOCH_MAX}")]
@@ -225,6 +226,7 @@ class Admission:
             current = self._state.current
             is_current = current is not None and quorum_id == current.id
             if is_current or quorum_id in self._state.proposals:
+                # The process has this quorum's member list, so it need not be sent.
                 peer.known_lists[quorum_id] = None
             out += self._hello_with_state(peer, now)
         else:
@@ -233,8 +235,8 @@ class Admission:
             if older.incarnation < member.incarnation:
                 self._detector.forget(older)
                 out += self._reconfigurer.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
-        # A member's Hello may be the first to show which release of Everstep the job runs. So the
-        # releases of all joiners are checked again.
+        # After a joiner's Hello, check only its own release of Everstep. A member's Hello may be
+        # the first to show which release the job runs, so then check all joiners again.
         concerned = [member] if member in self._joiners else self._joiners
         return (
             out + releases.warn_kept_out(self._state, concerned) + self._reconfigurer.propose(now)
@@ -314,8 +316,10 @@ class Admission:
             switch = Send(
                 Switch(state.current.id, full_list(state.current)), self._roster.links_of([member])
             )
+            # The Switch carries the quorum's member list, so that need not be sent again.
             peer.known_lists[state.current.id] = None
             return [switch, *self._reconfigurer.resend_proposal(member)]
+        # A group has at most one joiner, so this process replaces an earlier one.
         older = self._last_joiner_of.get(member.replica_id)
         if older is not None:
             self._joiners.pop(older, None)

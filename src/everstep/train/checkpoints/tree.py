@@ -59,22 +59,22 @@ class StateCopy:
 
     def __init__(self, state: Mapping[str, object], rank: int, *, is_last: bool) -> None:
         self._rank = rank
-        self._is_copied = not is_last
+        self._copies_at_once = not is_last
         self._tree, tensors = flatten(state)
         self._tensors = {path: self._hold(tensor) for path, tensor in tensors.items()}
         self._names = {path: path for path in tensors}
         self.size = sum(local_of(tensor).nbytes for tensor in tensors.values())
-        # The non-tensor values, and all values' key paths. They are saved only for other tools,
-        # since Everstep gets the same information from the tree.
+        # By name: the non-tensor values, and the tuple of keys that leads to each value. Both are
+        # saved only for other tools, since Everstep gets the same information from the tree.
         self._plain_values: dict[str, bytes] = {}
         self.paths: dict[str, dcp_format.KeyPath] = {}
-        for path, value in dcp_format.leaves(state if rank == 0 else {}):
-            name = ".".join(map(str, path))
+        for keys, value in dcp_format.leaves(state if rank == 0 else {}):
+            name = ".".join(map(str, keys))
             is_plain = not isinstance(value, torch.Tensor)
             # Skip a name that is taken already: by an earlier value, by the tree, or by a tensor.
             if name in self.paths or name == tree_name(0) or (is_plain and name in tensors):
                 continue
-            self.paths[name] = path
+            self.paths[name] = keys
             if is_plain:
                 self._plain_values[name] = dcp_format.serialized(value)
 
@@ -84,8 +84,8 @@ class StateCopy:
         strides = tuple(torch.empty_like(local, device="meta").stride())
         values = None
         if _is_written_here(tensor):
-            values = _on_host(local) if self._is_copied else local
-        if local.is_cuda and not self._is_copied:
+            values = _on_host(local) if self._copies_at_once else local
+        if local.is_cuda and not self._copies_at_once:
             torch.cuda.synchronize(local.device)
         return _LocalTensor(dcp_format.shard_of(tensor), strides, is_sharded(tensor), values)
 
@@ -94,7 +94,7 @@ class StateCopy:
         for path, local in self._tensors.items():
             if not local.is_sharded and local.values is not None:
                 digest = xxhash.xxh3_128(repr(local.shard).encode())
-                values = self._contiguous(local.values)
+                values = self._host_copy(local.values)
                 if values.numel():
                     digest.update(memory_of(as_bytes(values)))
                 yield path, digest.hexdigest()
@@ -114,15 +114,16 @@ class StateCopy:
             yield name, None, data
         for path, local in self._tensors.items():
             if local.values is not None:
-                yield self._names[path], local.shard, self._contiguous(local.values)
+                yield self._names[path], local.shard, self._host_copy(local.values)
 
     def release(self) -> None:
         """Free the tensors, from any thread. A file that is being written may then lack some."""
         for local in self._tensors.values():
             local.values = None
 
-    def _contiguous(self, values: torch.Tensor) -> torch.Tensor:
-        return values if self._is_copied else _on_host(values)
+    def _host_copy(self, values: torch.Tensor) -> torch.Tensor:
+        # With `_copies_at_once`, `values` is such a copy already.
+        return values if self._copies_at_once else _on_host(values)
 
     def _manifest(self) -> bytes:
         nodes = tuple(
