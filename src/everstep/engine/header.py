@@ -124,7 +124,7 @@ class Contributions(Mapping[MemberId, Contribution]):
             self._common[shards] = self._find_common(shards) if self._members else None
         return self._common[shards]
 
-    def _find_common(self, shards: int) -> Contribution | None:
+    def _find_common(self, drawing_ranks: int) -> Contribution | None:
         """Compare the matrix with the one that an undisturbed step would have.
 
         Every step does this, so it uses no tensor operation and no loop over the members.
@@ -136,15 +136,16 @@ class Contributions(Mapping[MemberId, Contribution]):
             raise RemoteProtocolError(_INVALID_SUM)
         limbs = list(map(int, row))
         first = _contribution([limbs[at : at + _LIMBS] for at in range(0, ROW_NUMBERS, _LIMBS)])
-        if first.slot >= shards or first.slots != shards * len(self):
+        # Each group must have `drawing_ranks` slots, and the first group must have the lowest ones.
+        if first.slot >= drawing_ranks or first.slots != drawing_ranks * len(self):
             return None
         # Each slot must fit into its lowest limb, the only one that is set below.
         if first.slots > _LIMB_MASK:
             return None
-        # Repeat the first row for every member, with a slot that rises by `shards` from row to row.
+        # Repeat the first row for every member, with a slot that rises by `drawing_ranks` each row.
         expected = row * len(self)
         expected[_SLOT * _LIMBS :: ROW_NUMBERS] = array.array(
-            code, range(first.slot, first.slots, shards)
+            code, range(first.slot, first.slots, drawing_ranks)
         )
         # The first column has the digests of the members' samples, which always differ. Copy the
         # actual ones, which leaves them out of the comparison.
@@ -173,8 +174,8 @@ class Contributions(Mapping[MemberId, Contribution]):
         """
         if not earlier or earlier._members == self._members:
             return self
-        # The living come first, and keep their newest rows.
-        rows = {**self, **earlier, **self}
+        lost = {member: row for member, row in earlier.items() if member not in self}
+        rows = {**self, **lost}
         limbs = [limb for row in rows.values() for limb in _to_limbs(*row.columns)]
         content = array.array(_INT64, limbs)
         return Contributions(tuple(rows), content.tobytes())

@@ -93,7 +93,8 @@ class MainRank:
 
 
 def _may_be_main(presence: Presence) -> bool:
-    # If the older members have finished the job, one of them has saved the final model.
+    # A group is *relieved* if the older members have finished the job. One of them has then saved
+    # the final model.
     return presence.group_rank == 0 and not presence.replica.is_relieved
 
 

@@ -59,8 +59,8 @@ class Access:
         # begins a new job.
         self.is_complete = False
         self._news: CouncilNews | None = None
-        # If this agent has found the council without joining it, this holds the council's address.
-        self._council_address: tuple[str, ...] = ()
+        # If this agent has found the council without joining it, this is the council's address.
+        self._council_address = ""
 
     @property
     def meeting(self) -> Meeting:
@@ -144,8 +144,10 @@ class Access:
         """Find this agent's own address, and the peers to contact. Raises LighthouseUnreachable."""
         settings = self._settings
         endpoints = settings.meeting.endpoints
-        listed = (*self._council_address, *_scheduler_addresses(settings))
-        others = (*self._council_address, *endpoints, *known.voters, *listed)
+        found = (self._council_address,) if self._council_address else ()
+        scheduled = _scheduler_addresses(settings)
+        # The order matters: `own_address` uses the first of these to which a route leads.
+        others = (*found, *endpoints, *known.voters, *scheduled)
         deadline = time.monotonic() + settings.rendezvous.connect_timeout
         warn_at = time.monotonic() + WARN_AFTER_S
         while (address := own_address(settings, port, others)) is None:
@@ -161,7 +163,7 @@ class Access:
         return CouncilConfig(
             me=Peer(new_agent_id(), address),
             endpoints=endpoints,
-            listed=listed,
+            listed=(*found, *scheduled),
             remembered=known.voters,
             founds_after_s=None if endpoint_index is None else endpoint_index * NEW_COUNCIL_DELAY_S,
             volunteers=volunteers,
@@ -207,11 +209,10 @@ class Access:
         else:
             first_endpoint = endpoints[0]
             # `standing.reasons` has an entry for each address at which the job was not found.
-            is_only_voter_there = (
-                first_endpoint not in standing.reasons and len(standing.voters) == 1
-            )
-            address = first_endpoint if is_only_voter_there else standing.leader.address
-            self._council_address = (address,)
+            is_job_there = first_endpoint not in standing.reasons
+            has_one_voter = len(standing.voters) == 1
+            address = first_endpoint if is_job_there and has_one_voter else standing.leader.address
+            self._council_address = address
         self.url = f"http://{address}"
 
     def _end(self, node: FailoverNode) -> None:
@@ -255,9 +256,11 @@ def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
         is_foreign = any(endpoint in standing.foreign for endpoint in endpoints)
         if is_foreign and standing.has_searched and not standing.council:
             break
-        why = standing.why_nobody_leads
-        deadline = began_at + settings.node.join_timeout_s
-        if not why:
+        if standing.why_nobody_leads:
+            why = standing.why_nobody_leads
+            deadline = began_at + settings.node.join_timeout_s
+        else:
+            # Nothing is known of the job yet.
             reasons = (standing.reasons.get(endpoint, "no job yet") for endpoint in endpoints)
             why = "; ".join(dict.fromkeys(reasons))
             deadline = began_at + settings.rendezvous.connect_timeout

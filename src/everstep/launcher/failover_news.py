@@ -108,7 +108,8 @@ class CouncilNews:
             self._warn_if_leaderless(standing)
             return
         has_leader_changed = self._leader not in (None, standing.leader)
-        if has_leader_changed or self._logged_why_leaderless:
+        has_warned_of_no_leader = bool(self._logged_why_leaderless)
+        if has_leader_changed or has_warned_of_no_leader:
             log.info("the lighthouse runs on %s now", standing.leader.address)
         self._leader = standing.leader
         self._logged_why_leaderless = ""

@@ -484,6 +484,7 @@ class FtLauncherOptions:
     ft_learned_timeout_floor: float = option(
         SECONDS, "The lowest learned limit of a section.", default="10"
     )
+    # A *mixed* interval may hold any code of the script, so its duration is hard to predict.
     ft_learned_mixed_timeout_floor: float = option(
         SECONDS, "The lowest learned limit between heartbeats and outside sections.", default="300"
     )

@@ -151,11 +151,11 @@ class WorkerLogs:
         folder = self._make_folder(local_rank)
         if folder is not None:
             (folder / "error.json").unlink(missing_ok=True)
-        earlier_streams = len(self._streams)
+        first_stream_index = len(self._streams)
         stdout = self._open(local_rank, folder, "stdout")
         stderr = self._open(local_rank, folder, "stderr")
         error_file = f"{folder}/error.json" if folder is not None else ""
-        streams = tuple(self._streams[earlier_streams:])
+        streams = tuple(self._streams[first_stream_index:])
         return WorkerFiles(
             stdout=stdout.fd,
             stderr=stderr.fd,
@@ -168,9 +168,10 @@ class WorkerLogs:
     def _open(self, local_rank: int, folder: Path | None, name: str) -> _Output:
         """Open a worker's "stdout" or "stderr"."""
         options = self._settings.options
-        console = STREAM_NUMBERS[name]
-        is_tee = bool(options.tee[local_rank] & console)
-        is_redirected = bool(options.redirects[local_rank] & console)
+        # One number is both the console's descriptor and the stream's bit in the options.
+        console = stream_bit = STREAM_NUMBERS[name]
+        is_tee = bool(options.tee[local_rank] & stream_bit)
+        is_redirected = bool(options.redirects[local_rank] & stream_bit)
         path = f"{folder}/{name}.log" if folder is not None and (is_tee or is_redirected) else ""
         passes_rank_filter = (
             options.local_ranks_filter is None or local_rank in options.local_ranks_filter

@@ -96,22 +96,23 @@ async def dial(
     """
     url_of_task = {asyncio.create_task(_dial_one(session, target, url)): url for url in target.urls}
     pending = set(url_of_task)
-    leaders: list[DialTask] = []
+    connected: list[DialTask] = []
     errors: list[BaseException] = []
     try:
-        while pending and not leaders:
+        while pending and not connected:
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             errors += [error for task in done if (error := task.exception()) is not None]
-            leaders = [task for task in done if task.exception() is None]
-        if not leaders:
+            connected = [task for task in done if task.exception() is None]
+        if not connected:
             refusals = [error for error in errors if isinstance(error, LighthouseRefused)]
             raise refusals[0] if refusals else errors[0]
-        await asyncio.wait(url_of_task, timeout=SECOND_ANSWER_WAIT_S)
-        leaders = [task for task in url_of_task if task.done() and task.exception() is None]
-        websockets, answers = zip(*(leader.result() for leader in leaders), strict=True)
+        # Give the other URLs a moment to answer too, and then count again.
+        await asyncio.wait(url_of_task.keys(), timeout=SECOND_ANSWER_WAIT_S)
+        connected = [task for task in url_of_task if task.done() and task.exception() is None]
+        websockets, answers = zip(*(task.result() for task in connected), strict=True)
         # Several doors may lead to one lighthouse. Each answer lists first the door of the agent
         # that runs the lighthouse, so that door identifies it.
-        is_one_lighthouse = len(leaders) == 1 or all(
+        is_one_lighthouse = len(connected) == 1 or all(
             answer.doors and answer.doors[0] == answers[0].doors[0] for answer in answers
         )
         # Keep the first connection if all have reached the same lighthouse, and otherwise none.
@@ -119,7 +120,7 @@ async def dial(
         for websocket in unwanted:
             await websocket.close()
         if not is_one_lighthouse:
-            several = " and ".join(url_of_task[leader] for leader in leaders)
+            several = " and ".join(url_of_task[task] for task in connected)
             detail = (
                 f"{several} are independent lighthouses: start them with one --state that they "
                 "share, or name only one of them"

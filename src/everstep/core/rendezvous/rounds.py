@@ -101,6 +101,7 @@ class Rounds:
         """Handle a node's request for the next round. It had `rank` in `last_round`."""
         node_id = node.spec.node_id
         if last_round is not None:
+            # The request itself ends `last_round`. If that round still stands, it is dissolved.
             self._highest_ended_number = max(self._highest_ended_number, last_round.n)
             if self.stage is Stage.COMPLETE and last_round == self.round:
                 self._barrier.arrive(node_id)
@@ -365,19 +366,22 @@ class Rounds:
 
         With `awaits_returns`, the lighthouse still waits for the nodes from before its restart.
         """
+        self.note_round_number(last.round)
+        dissolved = RoundDissolved(last.round, _WENT_ON_WITHOUT)
+        if not awaits_returns:
+            return self._send(node, dissolved)
         out: list[Effect] = []
         is_from_before_restart = last.round.life != self._config.life
-        if awaits_returns and is_from_before_restart and last.round.n > self._highest_ended_number:
+        if is_from_before_restart and last.round.n > self._highest_ended_number:
             out += self._restore(last)
-        self.note_round_number(last.round)
-        if not awaits_returns or not self._has_place_for(last):
-            if awaits_returns:
-                self.remember_rank(node, last)
-            return out + self._send(node, RoundDissolved(last.round, _WENT_ON_WITHOUT))
+        if not self._has_place_for(last):
+            self.remember_rank(node, last)
+            return out + self._send(node, dissolved)
         self.ranks[node.spec.node_id] = last.rank
         self._workers_by_rank[last.rank] = last.workers
         self._restored_ranks.add(last.rank)
-        if not self.has_too_few_nodes:
+        are_enough_back = not self.has_too_few_nodes
+        if are_enough_back:
             fields: dict[str, object] = {
                 "group": self._config.group,
                 "round": str(self.round),
@@ -426,6 +430,7 @@ class Rounds:
         if last.round.n == self._pre_restart_number:
             self._barrier.previous_ranks[node.spec.node_id] = last.rank
             if node.spec.node_id not in self._barrier.arrived:
+                # Expect the node back. `absent` is a dict that serves as an ordered set.
                 self._barrier.absent[node.spec.node_id] = None
 
     @property

@@ -55,7 +55,8 @@ class Pruner:
                 kept += 1
                 self._own_folders.add(checkpoint.folder)
                 continue
-            is_needless = kind is _Kind.OWN_UNFINISHED or kept == self._keep
+            is_older_than_all_kept = kept == self._keep
+            is_needless = kind is _Kind.OWN_UNFINISHED or is_older_than_all_kept
             may_delete = is_needless and kind is not _Kind.PROTECTED
             if may_delete and not self._delete(subfolder, checkpoint, on_progress):
                 return
@@ -119,8 +120,9 @@ class Pruner:
         self._own_folders.discard(checkpoint.folder)
         names = [name for name in checkpoint.sizes if files.is_checkpoint_file(name)]
         intents = files.intents_among(names)
-        # Delete `.metadata` first and the JSON files last. If the process is killed midway, the
-        # remaining files must not look like a complete checkpoint, and must still name their job.
+        # Delete `.metadata`, then the data, then the JSON files, and last of those the intents,
+        # which announce a save. If the process is killed midway, the remaining files must not look
+        # like a complete checkpoint, and must still name their job.
         names.sort(key=lambda name: (name != METADATA, name.endswith(".json"), name in intents))
         for name in names:
             on_progress()
