@@ -6,8 +6,9 @@ and a wrong guess would overwrite their weights. So the wrapper's argument `rank
 
     one rank in the group                                   nothing to decide
     DTensors, FSDP or torch's DDP in the module             parts: torch averages within the group
+    parameters that torch's DDP is told to ignore           unclear: they may differ on purpose
     other names or shapes on another rank                   parts
-    `--replica-groups auto`                                 copies
+    `--replica-groups auto`                                 copies, and a warning says so
     no torch.distributed at the first forward pass          copies: parts would need it
     else                                                    unclear
 

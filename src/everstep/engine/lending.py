@@ -40,6 +40,7 @@ def loan_key(quorum_id: QuorumId, attempt: AttemptId, moment: Moment) -> str:
 
 
 def pre_join_key(presence: Presence) -> str:
+    # Lender and reader must spell this key alike. It has nothing to do with the class Standing.
     return f"{presence.job_id}/standing"
 
 
@@ -117,6 +118,7 @@ class Lender:
 
     def _lend_to(self, standing: Standing, begun: Beginning, moment: Moment) -> None:
         """Lend the state if this member is the donor of a partial member with this `standing`."""
+        # These ranks number the groups of the quorum, and `begun.rank` is this group's.
         readers = [rank for rank, reported in begun.partial.items() if reported is standing]
         if self._transport is None or not any(begun.donors[it] == begun.rank for it in readers):
             return

@@ -108,7 +108,7 @@ class Reducer:
         # Whether all members have the same weights. If the module is wrapped after the first step,
         # this is False until its first forward pass has broadcast them.
         self._are_weights_shared = not (init_sync and engine.has_begun)
-        self._has_begun = False
+        self._has_checked_sharding = False
 
         # Before the first pass, `_find_copies` finds out whether this group's ranks hold copies of
         # the module. If they do not, the two fields after this one stay None.
@@ -124,11 +124,12 @@ class Reducer:
         # The ids of the backward passes that will call `_pass_ended`.
         self._passes_with_callback: set[int] = set()
 
-        # To overlap is to reduce buckets while the backward pass still runs. Overlapping is off:
-        # - if torch's DDP or FSDP1 within the module changes the gradients at the end of the pass,
-        # - in the first pass, which checks that autograd writes each gradient only once,
-        # - with several wrapped modules, since members may complete buckets in different orders.
+        # To overlap is to reduce buckets while the backward pass still runs. That is ruled out if
+        # torch's DDP or FSDP1 within the module changes the gradients at the end of the pass, or
+        # once autograd has written a gradient twice in one pass.
         self._may_overlap = not changes_gradients_at_the_end(module)
+        # Even where it may, the first pass does not overlap: it looks for such gradients. Nor does
+        # any pass with several wrapped modules, since members may complete buckets in other orders.
         self._overlaps = False
 
         self._install_hooks()
@@ -188,8 +189,8 @@ class Reducer:
 
     def before_forward(self) -> None:
         """Begin the step. A joiner must take over the state now, before anything is computed."""
-        if not self._has_begun:
-            self._has_begun = True
+        if not self._has_checked_sharding:
+            self._has_checked_sharding = True
             if count_fsdp2_modules(self._module) != self._fsdp2_module_count:
                 raise ConfigError(
                     "fully_shard() was called after es.DistributedDataParallel(): shard the "
@@ -205,15 +206,15 @@ class Reducer:
                 self._engine.before_forward()
         else:
             self._engine.before_forward()
-        differing = self.differing
+        keys_to_report = self.differing
         if self.late_entries.are_awaited:
             self.late_entries.fill_in()
             # A joiner that still catches up gets several steps to create the missing submodules.
             if not self._engine.runs_along_now:
-                differing = differing or self.late_entries.lacking
-        if differing:
+                keys_to_report = keys_to_report or self.late_entries.lacking
+        if keys_to_report:
             self._engine.script_differs(
-                f"{', '.join(differing[:4])}: not in every replica group's module. Build the "
+                f"{', '.join(keys_to_report[:4])}: not in every replica group's module. Build the "
                 "module the same way in all groups; if the script changes it later, for example by "
                 "pruning, let manager.current_step() decide when"
             )
@@ -250,19 +251,19 @@ class Reducer:
             return
         if torch.is_grad_enabled():
             self.before_forward()
-        self.buffers.before_wrapped_pass(self._copies, is_syncing=self._reduces_next_pass)
+        self.buffers.before_wrapped_pass(self._copies, is_syncing=self._reduces_gradients)
 
     @untraced
     def _before_module_is_called(self) -> None:
         if not _is_scripts_own_pass():
             return
         if self.is_wrapper_hidden:
-            self.buffers.before_wrapped_pass(self._copies, is_syncing=self._reduces_next_pass)
+            self.buffers.before_wrapped_pass(self._copies, is_syncing=self._reduces_gradients)
         else:
             self.buffers.before_inner_pass()
 
     @property
-    def _reduces_next_pass(self) -> bool:
+    def _reduces_gradients(self) -> bool:
         # `accumulates` is True while `sampler.steps()` has more batches to hand out in this step.
         return self.is_syncing and not self._engine.step_so_far.accumulates
 
@@ -343,7 +344,7 @@ class Reducer:
 
         If reentrant activation checkpoints share a layer, its hook runs several times in one pass.
         """
-        if not self.is_syncing or self._engine.step_so_far.accumulates:
+        if not self._reduces_gradients:
             return
         if backward_pass_id() not in self._passes_with_callback:
             self._queue_end_callback()

@@ -137,7 +137,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         # The number of tokens in the current step, averaged over the groups.
         self._mean_tokens = torch.zeros((), device="cpu")
         # The trainer gets this group's share of the global batch size, or _NOT_SET if none is set.
-        group_batch_size = max(_NOT_SET, global_batch_size // groups)
+        group_batch_size = global_batch_size // groups if global_batch_size >= 0 else _NOT_SET
         super().__init__(
             dataclasses.replace(
                 config,
@@ -262,6 +262,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         """
         newest = self.newest()
         if newest is None:
+            # There is nothing to resume from, but `checkpoint.initial_load_path` may name weights.
             self._original_load(step)
         elif newest * self._steps_per_commit >= self.config.training.steps:
             # The job has finished before, so there is nothing to join.
@@ -328,8 +329,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
     def _step_to_resume_from(self) -> int:
         """Return the trainer's step to resume from, or a negative number if there is none."""
         requested_step = self.config.checkpoint.load_step
-        is_newest = requested_step < 0 and self.checkpointer.enable
-        return int(self.checkpointer._find_load_step() if is_newest else requested_step)
+        wants_newest = requested_step < 0 and self.checkpointer.enable
+        return int(self.checkpointer._find_load_step() if wants_newest else requested_step)
 
     def newest(self) -> int | None:
         step = self._step_to_resume_from()

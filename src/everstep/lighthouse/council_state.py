@@ -34,6 +34,7 @@ class CouncilState:
         return not self._is_closed and self._raft.leads and self._raft.term == self._term
 
     def journal(self, job_id: str) -> "CouncilJournal":  # noqa: ARG002 - a council has one job
+        # Each entry of Raft's log holds the whole record, so `raft.entry` keeps only the newest.
         entry = self._raft.entry
         why_lost = "it was lost with most of the voters" if entry.is_record_lost else ""
         return CouncilJournal(self, entry.record, why_lost)

@@ -95,6 +95,7 @@ class ShardedLoader(Generic[Shard]):
         # The shards, at most two, that this group may read in the step. It is None between steps.
         self._path: list[int] | None = None
         self._open_shards: dict[int, OpenShard] = {}
+        # How many shards of the path have ended. It is also the index of the one that is read now.
         self._ended_shards = 0
         # For each shard of the path: the batches drawn, and how many of them have been reduced.
         # The initial 1 lets this group's gradients count in a step before the first draw.
@@ -282,6 +283,7 @@ class ShardedLoader(Generic[Shard]):
         draws = sum(self._drawn)
         ended = self._ended_shards
         is_reading = ended < len(self._path) and (draws > 0 or self._local_batches > 0)
+        # The latest batch may have been its shard's last, which `_has_more` has not counted yet.
         if is_reading and self._get_or_open(self._path[ended]).has_ended:
             ended += 1
         return Contribution(
@@ -322,11 +324,11 @@ class ShardedLoader(Generic[Shard]):
     def _state_to_share(self) -> bytes:
         """Return the newest loader state that is not ahead of what this step commits, or b""."""
         reduced_by_shard = list(zip(self._path or [], self._reduced, strict=False))
-        for shard, drawn in reversed(reduced_by_shard):
+        for shard, reduced in reversed(reduced_by_shard):
             opened = self._open_shards.get(shard)
             if opened is None or opened.state is None:
                 continue
-            if opened.state.batches <= opened.committed + drawn:
+            if opened.state.batches <= opened.committed + reduced:
                 return pack([shard, *opened.state])
         return b""
 
@@ -345,9 +347,9 @@ class ShardedLoader(Generic[Shard]):
             self._drop_readers_after_resume()
             self._queue.commit(drawing)
             self._store_shared_states()
-            for shard, drawn in zip(self._path or [], self._reduced, strict=False):
-                if drawn:
-                    self._open_shards[shard].commit(drawn)
+            for shard, reduced in zip(self._path or [], self._reduced, strict=False):
+                if reduced:
+                    self._open_shards[shard].commit(reduced)
         prefetched = self._unreduced_batches if decision.committed else 0
         latest = self._latest_batch
         self._rewind()

@@ -1,7 +1,8 @@
 """Reads and verifies one checkpoint, and finds out whether it is complete and which job wrote it.
 
 files.py describes the files. The Proof has the digests (checksums) that everything is verified
-against. A checkpoint of an earlier release has no Proof.
+against. A checkpoint of an earlier release has no Proof. An Intent announces a save, and is deleted
+when that save is complete.
 
 Three kinds of errors are kept strictly apart:
 
