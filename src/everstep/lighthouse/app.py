@@ -93,7 +93,7 @@ class Lighthouse:
         self._state: StateDir | EtcdState | None = None
         if settings.state:
             self._state = EtcdState(settings.state)
-        if settings.state_dir is not None:
+        elif settings.state_dir is not None:
             self._state = StateDir(settings.state_dir)
         self._jobs: Jobs | None = None
         self._server: LinkServer | None = None
