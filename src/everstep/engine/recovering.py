@@ -139,11 +139,11 @@ class Recovery:
         # follow the steps as a partial member (running_along.py).
         self._runs_along = False
         self._retry_pause_s = RETRY_PAUSE_MIN_S
-        # The state is torn from the start of a fetch into this member's own tensors until a whole
-        # state is applied. Meanwhile the tensors hold neither the old state nor a new one.
+        # The state is *torn* once a fetch has written into this member's own tensors, or a partial
+        # member has loaded its unproven state. It stays so until this rank holds a whole state.
         self._is_torn = False
-        # The machine's count of evictions when this rank last got a state to train with, or None.
-        # While the count is still the same, this rank holds the job's state.
+        # The machine's `evictions` counts how often the group has lost its state. This was the
+        # count when this rank last got a state to train with, or None if it never has.
         self._evictions_at_load: int | None = None
         # The step of the state that the script has made, or loaded by itself.
         self._scripts_step = presence.replica.config.start_step
@@ -184,7 +184,8 @@ class Recovery:
         # Before this group joined, it may have fetched weights from the running job straight into
         # its tensors (first_weights.py).
         self._is_torn |= self.catch_up.first_weights.has_written
-        if self._evictions_at_load != evictions:
+        holds_state = self._evictions_at_load == evictions
+        if not holds_state:
             self._checkpoint_step = None
             with self._presence.timekeeper.section("checkpoint"):
                 self._read_checkpoint(lineage)
@@ -231,6 +232,7 @@ class Recovery:
         if step is None or step == lineage.step or presence.group_rank > 0:
             self._checkpoint_step = None
             return True
+        # `_checkpoint_step` is kept, since the machine may have to be told in a later call.
         with presence.changed:
             # During a failure round the member has reported its step to the lighthouse, and that
             # step must not change until the round has ended.
@@ -309,10 +311,10 @@ class Recovery:
     def _tell_checkpoints(self, quorum: Quorum, claims: Sequence[RankClaim]) -> None:
         """Tell `checkpoints` the job's history, and the checkpoint folder of each group."""
         members = zip(quorum.member_ids, claims, strict=True)
-        folders = {member.replica_id: claim.saves_to for member, claim in members}
-        for claim in claims:
-            if claim.claim.lineage is not None:
-                self.checkpoints.meet_groups(claim.claim.lineage.history, claim.saved_job, folders)
+        folders = {member.replica_id: each.saves_to for member, each in members}
+        for each in claims:
+            if each.claim.lineage is not None:
+                self.checkpoints.meet_groups(each.claim.lineage.history, each.saved_job, folders)
                 return
 
     def _await_plan(self, quorum: Quorum) -> RecoveryPlan | None:
@@ -401,6 +403,7 @@ class Recovery:
         """
         lineage = plan.lineage
         if joiner in plan.partial:
+            # A partial member needs a snapshot that it can read in chunks.
             return self.lender.snapshot()
         # `genesis` is the lineage of a history in which no step has been committed yet.
         if lineage == genesis(lineage.history, lineage.step):

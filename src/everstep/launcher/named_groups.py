@@ -36,16 +36,17 @@ def group_ids(
     name = options.replica_group_id
     first_group = 0
     if not name and not meeting.is_alone:
-        # If Slurm has started at most one group's worth of nodes, a node's number does not say
-        # which group it belongs to.
+        # `nodes_max` is the size of a group, and `nodes_started` is how many nodes Slurm has
+        # started (0 if unknown). If that is at most one group's worth, a node's number does not
+        # say which group it belongs to.
         is_size_fixed = nodes_min == nodes_max
-        fits_one_group = is_size_fixed and 0 < node.nodes_started <= nodes_max
-        fills_one_group = is_size_fixed and node.nodes_started == nodes_max
+        started_at_most_one_group = is_size_fixed and 0 < node.nodes_started <= nodes_max
+        started_exactly_one_group = is_size_fixed and node.nodes_started == nodes_max
         runs_all_groups = (options.num_replica_groups or count) <= count
-        if fills_one_group and _expects_other_groups(options, count):
+        if started_exactly_one_group and _expects_other_groups(options, count):
             name = f"job-{node.slurm_job_id}" if node.slurm_job_id else hostname
-        elif fits_one_group and runs_all_groups:
-            first_group = 0
+        elif started_at_most_one_group and runs_all_groups:
+            pass  # the groups are numbered from 0, whatever this node's number is
         elif node.number is not None and is_size_fixed:
             # With N nodes to a group, nodes 0 to N - 1 make up the first groups, and so on.
             first_group = node.number // nodes_max * count
@@ -128,6 +129,7 @@ def may_change_group(options: ParsedOptions, node: NodePlacement, groups: tuple[
     return len(groups) == 1 or options.max_nodes == 1
 
 
+# A node whose own group is full may choose an unused one among this many groups.
 def groups_to_choose_from(
     options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]
 ) -> int:

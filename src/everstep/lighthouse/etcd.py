@@ -389,7 +389,9 @@ class EtcdState:
 class EtcdJournal:
     """One job's journal in etcd. It is used like a `journal.Journal`."""
 
+    # This stays empty: for an unreadable record `load` raises, and does not treat it as lost.
     why_lost = ""
+    # The advice to the operator if a write fails.
     remedy = "check etcd"
 
     def __init__(self, state: EtcdState, job_id: str) -> None:

@@ -38,6 +38,9 @@ class Orders:
         self._drain_timers: dict[str, asyncio.TimerHandle] = {}
 
     def close(self) -> None:
+        self._cancel_timers()
+
+    def _cancel_timers(self) -> None:
         while self._drain_timers:
             _, timer = self._drain_timers.popitem()
             timer.cancel()
@@ -153,7 +156,9 @@ class Orders:
         """Let the groups that hold state end by themselves, and end all others. None restarts."""
         if not self.book.is_stopped:
             self.book.last_stall = stall_of_members(status)
-        self.book.is_stopped = bool(self.book.groups())
+        # `is_stopped` describes the agents' current run. Without an agent there is no such run.
+        has_agents = bool(self.book.groups())
+        self.book.is_stopped = has_agents
         holders = {*members, *_strangers(status)}
         # Once the members have left, they may still be writing the last checkpoint.
         are_saving = status["ended"]
@@ -175,11 +180,11 @@ class Orders:
         Such a group cannot hear that the job is over, and its agent would wait for it forever. The
         timer fires before the grace period ends.
         """
-        self.close()
-        # A leaving group waits for PATIENT_SHARE of the grace period. The timer gets half the rest.
-        after_s = (1 - PATIENT_SHARE) * grace_s / 2
+        self._cancel_timers()
+        # Before the job ended, its leaving groups may have waited for PATIENT_SHARE of `grace_s`.
+        grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
-            after_s, self._end_outsiders, get_status
+            grace_left_s / 2, self._end_outsiders, get_status
         )
 
     def _end_outsiders(self, get_status: Callable[[], Status | None]) -> None:

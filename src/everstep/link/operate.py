@@ -166,12 +166,12 @@ def _check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: st
     """Raise ConfigError if the response cannot have come from a lighthouse's API."""
     is_web_page = response.headers.get_content_type() == "text/html"
     # An HTML page with a 5xx status may come from a proxy whose lighthouse is temporarily down.
-    is_final = response.status in (http.client.OK, http.client.NOT_FOUND)
+    is_ok_or_not_found = response.status in (http.client.OK, http.client.NOT_FOUND)
     has_no_such_method = response.status in (
         http.client.METHOD_NOT_ALLOWED,
         http.client.NOT_IMPLEMENTED,
     )
-    if (is_web_page and is_final) or has_no_such_method:
+    if (is_web_page and is_ok_or_not_found) or has_no_such_method:
         raise ConfigError(not_a_lighthouse_message(url))
 
 
@@ -205,6 +205,7 @@ def _request_in_turn(target: LinkTarget, method: str, path: str, scope: str) -> 
         raise LighthouseUnreachable(text)
     if response.status != http.client.OK:
         if text == NO_SUCH_ROUTE and urlsplit(url).path:
+            # The configured URL has a path after HOST:PORT, and that path may be wrong.
             raise ConfigError(not_a_lighthouse_message(url))
         if text == NO_SUCH_ROUTE and path.startswith("/api/v1/force-lead"):
             raise ConfigError(f"the lighthouse at {url} has no failover, so it leads already")

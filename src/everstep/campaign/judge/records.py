@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 
+# If a worker dies after its gradients have reached the others, its batch counts but has no Step.
 class Batch(msgspec.Struct, tag=True):
     """A worker is about to train on these samples. It may die, and the batch may still count."""
 

@@ -102,12 +102,12 @@ def retrain(
     from .replay import replay, undisturbed
 
     records = read(folder)
-    line = history_of([step for step in records.steps if step.part == 0]).main_line
-    files = {commit.number: folder / "weights" / commit.weights for commit in line}
+    commits = history_of([step for step in records.steps if step.part == 0]).main_line
+    files = {commit.number: folder / "weights" / commit.weights for commit in commits}
     weight_files = {number: file for number, file in files.items() if file.exists()}
     if not weight_files or not records.batches:
         return Retraining()
-    batches = batches_of(line, records)[: max(weight_files)]
+    batches = batches_of(commits, records)[: max(weight_files)]
     validation_steps = _spread_out(sorted(weight_files)) if runs else []
     sizes = [[len(batch) for batch in of_step] for of_step in batches]
 

@@ -23,8 +23,8 @@ JOB_FINISHED = Refused(
 GIVEN_UP = (
     "the operator gave up the state that this group holds: start it again, from its checkpoint"
 )
-# A member that failed in one of these ways is gone for certain once a newer process of its
-# replica_id has said Hello.
+# The causes in KNOWN_DEAD prove a member's death by themselves. This list adds those that prove it
+# only once a newer process of the same replica_id has said Hello.
 GONE_FOR_CERTAIN = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
 
 
@@ -142,6 +142,7 @@ class Founding:
             or not state.current.members
         ):
             return []
+        # The groups of the joiners. They are collected only when first needed.
         restarted: dict[str, None] = {}
         stateless: list[MemberId] = []
         for member in state.known_members:
@@ -250,7 +251,8 @@ class Founding:
         lineage = genesis(state.history, start_step)
         out: list[Effect] = [state.persist()]
         source = founder if init_sync else None
-        # Switch tells the members to enter the quorum.
+        # Switch tells the members to enter the quorum. No earlier quorum serves as a `base`, so the
+        # member list has only one form: the whole list.
         forms = self._roster.split_by_known(first, base=None, members=first.member_ids)
         for member_list, links in forms:
             out.append(Send(Switch(first.id, member_list, lineage, source), links))
