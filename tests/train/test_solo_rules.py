@@ -121,6 +121,23 @@ def test_schedulers_advance_on_commit_alone(manager: es.Manager) -> None:
         assert inner.param_groups[0]["lr"] == (1.0 if is_bad else 0.5)
 
 
+def test_two_schedulers_of_one_class_get_their_own_states_whichever_was_found_first() -> None:
+    def warm_up_and_decay():
+        optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
+        warm_up = lr_scheduler.LinearLR(optimizer, 0.1, 1.0, total_iters=5)
+        decay = lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=100)
+        return optimizer, warm_up, decay
+
+    optimizer, *saved = warm_up_and_decay()
+    optimizer.step()
+    saved[0].step()
+    for first, second in (saved, reversed(saved)):
+        state = {"LinearLR 0": first.state_dict(), "LinearLR 1": second.state_dict()}
+        optimizer, *loaded = warm_up_and_decay()
+        ScriptSchedulers(optimizer).load_state_dict(state)
+        assert [(it.total_iters, it.last_epoch) for it in loaded] == [(5, 1), (100, 0)]
+
+
 def test_schedulers_have_the_same_names_in_every_group_whenever_the_garbage_collector_ran() -> None:
     def names(collects_before: int) -> list[str]:
         optimizer = torch.optim.SGD(net().parameters(), lr=1.0)

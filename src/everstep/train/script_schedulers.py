@@ -10,10 +10,14 @@ found with `gc.get_referrers`; torch offers no other way.
 import copy
 import dataclasses
 import gc
+import inspect
 from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
+
+# These attributes of a scheduler tell how far it has come, and not which one it is.
+_STEP_COUNTERS = ("last_epoch", "_step_count")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,7 +41,7 @@ class ScriptSchedulers:
         self._is_stepped_per_step: bool | None = None
 
     def find(self) -> dict[str, Any]:
-        """Return the schedulers, under names that are the same in every group.
+        """Return the schedulers by name. Every group has the same set of names.
 
         The first call looks at every object of the process.
         """
@@ -51,7 +55,7 @@ class ScriptSchedulers:
             ]
             outer = [scheduler for scheduler in schedulers if scheduler not in inner]
             # Sort them, since the order of `gc.get_referrers` changes with each garbage collection.
-            outer.sort(key=lambda scheduler: type(scheduler).__name__)
+            outer.sort(key=_class_and_lambda_lines)
             self._found = {
                 f"{type(scheduler).__name__} {number}": scheduler
                 for number, scheduler in enumerate(outer)
@@ -94,9 +98,37 @@ class ScriptSchedulers:
         return {name: scheduler.state_dict() for name, scheduler in self.find().items()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for name, scheduler in self.find().items():
-            scheduler.load_state_dict(state[name])
+        """Give each scheduler its state.
+
+        Two schedulers of one class, such as a warm-up and a decay, may have each other's names in
+        `state`. So each takes the state of its class that has the most settings like its own.
+        """
+        schedulers = self.find()
+        unclaimed = {name: state[name] for name in schedulers}
+        for scheduler in schedulers.values():
+            scores = {
+                name: _count_equal_settings(scheduler, saved)
+                for name, saved in unclaimed.items()
+                if type(schedulers[name]) is type(scheduler)
+            }
+            best = max(scores, key=scores.__getitem__)
+            scheduler.load_state_dict(unclaimed.pop(best))
         self._snapshot = None
+
+
+def _class_and_lambda_lines(scheduler: Any) -> tuple[str, list[int]]:
+    """Return the key to sort by. Only their functions tell two LambdaLRs apart, and no setting."""
+    functions = vars(scheduler).get("lr_lambdas", ())
+    lines = [it.__code__.co_firstlineno for it in functions if inspect.isfunction(it)]
+    return type(scheduler).__name__, lines
+
+
+def _count_equal_settings(scheduler: Any, saved: dict[str, Any]) -> int:
+    return sum(
+        isinstance(value, int | float | str | dict) and repr(value) == repr(saved.get(key))
+        for key, value in vars(scheduler).items()
+        if key not in _STEP_COUNTERS
+    )
 
 
 def _schedulers_of(optimizers: tuple[torch.optim.Optimizer, ...]) -> list[Any]:
