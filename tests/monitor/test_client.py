@@ -6,8 +6,10 @@ import pytest
 
 from everstep.core.hangs.limits import HEARTBEAT, WARM_UP, Observed
 from everstep.errors import ConfigError
+from everstep.monitor import page
 from everstep.monitor.beats import Beats
 from everstep.monitor.client import RankMonitorClient, RankMonitorClientError
+from everstep.monitor.page_reader import PageReader
 
 SECTIONS = ("step", "save")
 
@@ -33,6 +35,18 @@ def test_what_was_calculated_and_seen_goes_through_json_into_the_next_process() 
     assert successor.hb_timeouts == client.hb_timeouts
     assert successor.section_timeouts == client.section_timeouts
     assert later.observed() == beats.observed()
+
+
+def test_the_agent_reads_the_sections_of_a_second_process_that_has_taken_the_page_over() -> None:
+    words = page.blank()
+    reader = PageReader(words)
+    for pid, names in enumerate([("load", "tokenize"), ("step",), ("evaluate",)], start=1):
+        process = Beats()
+        process.rebind(words)
+        words[page.W_PID] = pid
+        for name in names:
+            process.start(name)
+        assert tuple(section.name for section in reader.read().sections) == names
 
 
 def test_one_interval_is_enough_to_calculate_from_and_none_is_an_error_or_skipped() -> None:

@@ -28,8 +28,10 @@ class PageReader:
 
     def __init__(self, words: Words) -> None:
         self._words = words
-        # A row's name never changes, so it is read only once.
+        # The names of the rows are read once for each process that owns the page. A rank has
+        # several owners in turn if it is a shell script that starts one Python after another.
         self._names: list[str] = []
+        self._owner_pid = 0
         self._has_requested_abort = False
 
     @property
@@ -102,6 +104,11 @@ class PageReader:
     def _read_rows(self) -> list[list[int]]:
         """Return the words of each row that is in use, and learn the names of new rows."""
         count = min(self._words[page.W_ROWS], ROWS_MAX)
+        owner_pid = self._words[page.W_PID]
+        # A new owner writes its rows before its pid, so the count may shrink first.
+        if owner_pid != self._owner_pid or count < len(self._names):
+            self._owner_pid = owner_pid
+            self._names = []
         while len(self._names) < count:
             self._names.append(page.read_name(self._words, len(self._names)))
         # Copy all rows at once, so that they show nearly the same instant.
