@@ -329,7 +329,7 @@ def runs_along(join: str | None) -> bool:
     """
     name = "join" if join is not None else "EVERSTEP_JOIN"
     if join is None:
-        join = spelling.variable(os.environ, "EVERSTEP_JOIN") or "run_along"
+        join = spelling.unquoted(os.environ.get("EVERSTEP_JOIN", "")) or "run_along"
     if join not in ("run_along", "wait"):
         raise ConfigError(f"{name}={join!r} is unknown; use 'run_along' or 'wait'")
     return join == "run_along"
