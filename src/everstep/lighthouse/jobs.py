@@ -194,6 +194,14 @@ class Jobs:
             case "drain" if job.machine.is_missed(name, time.monotonic()):
                 job.receive(DrainGroup(name))
                 answer = f"group {name} is given up: the job does not wait for it any more"
+            case "drain":
+                job.receive(DrainGroup(name))
+                orders.end_if_drain_hangs(name, functools.partial(self._status_of, job_id), grace_s)
+                answer = (
+                    f"group {name} leaves at a step boundary; if it is the last one, it waits "
+                    "(a minute by default) for another group to take over its state, and if none "
+                    "does, the job ends"
+                )
             case "keep" if not job.machine.can_keep(name, time.monotonic()):
                 choice = job.machine.status(time.monotonic())["choice"]
                 raise LookupError(
@@ -204,14 +212,6 @@ class Jobs:
             case "keep":
                 job.receive(KeepState(name))
                 answer = f"the state of group {name} is kept; the other groups take it over"
-            case "drain":
-                job.receive(DrainGroup(name))
-                orders.end_if_drain_hangs(name, functools.partial(self._status_of, job_id), grace_s)
-                answer = (
-                    f"group {name} leaves at a step boundary; if it is the last one, it waits "
-                    "(a minute by default) for another group to take over its state, and if none "
-                    "does, the job ends"
-                )
             case "stop":
                 orders.stop(members, status, grace_s)
                 # Seating is the rendezvous in which `--replica-groups auto` gives nodes a group.
@@ -229,12 +229,13 @@ class Jobs:
             case "admit-node":
                 self.rendezvous.admit_node(job_id, name)
                 return f"node {name} may join again"
-            case _:
-                # The only request that is left is "new-history".
+            case "new-history":
                 job.receive(StartNewHistory())
                 answer = (
                     "the state is given up: groups that hold it end, those without it start over"
                 )
+            case _:
+                raise LookupError(f"there is no request {request!r}")
         if not await job.wait_durable(DURABLE_TIMEOUT_S):
             raise NotDurable(
                 "the request was received, but the lighthouse cannot write its journal; its log "
@@ -334,6 +335,7 @@ class Jobs:
         job = next((job for job in idle if job.is_over), idle[0])
         del self._jobs[job.job_id]
         self.restored_at.pop(job.job_id, None)
+        self._records_of_crashed.pop(job.job_id, None)
         self.streams.forget(job.job_id)
         self.rendezvous.forget(job.job_id)
         self._alarms.pop(job.job_id, None)
