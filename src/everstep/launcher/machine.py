@@ -107,7 +107,9 @@ def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int
             timeout=IMPORT_TIMEOUT_S,
             check=True,
         )
-        if found := tuple(map(frozenset, json.loads(result.stdout))):
+        # Libraries may print lines of their own while they are imported.
+        answer = result.stdout.splitlines()[-1]
+        if found := tuple(map(frozenset, json.loads(answer))):
             return found
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
         why = str(error.stderr or error).strip().splitlines()[-1]
