@@ -50,8 +50,7 @@ def config_file(path: str) -> dict[str, Written]:
     options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
     # `_find_section` searches at any depth, but here the section must be at the top level. So it
     # gets only the top-level keys that spell SECTION.
-    section_keys = table.keys() - options.keys()
-    section = _find_section({key: table[key] for key in section_keys})
+    section = _find_section({key: table[key] for key in table if key not in options})
     known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
     in_section = {} if section is None else _section_values(section, where)
     return in_section | _table_values(options, where, "", known - {"config"})
