@@ -56,7 +56,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     lineage: Lineage
     attempt: int
-    # Maps each rank without state to its *source*, the first donor from which it copies the state.
+    # Maps each rank that must fetch now to its *source*, the first donor that it fetches from.
     source_of: dict[int, int]
     # These ranks have the state. They are in rank order.
     holders: tuple[int, ...]

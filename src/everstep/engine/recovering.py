@@ -2,7 +2,8 @@
 
 To *settle* is to build the quorum's process group (`presence.group`) and exchange claims, in which
 each member says which state it has. The donors then *lend* their state: they let the joiners read
-the live tensors, without a copy.
+the live tensors, without a copy. A history's first members get the state from a checkpoint instead,
+so reading and writing checkpoints is set off here too.
 
 The member's state machine (`presence.replica`) decides what is due, and the Stepper then calls
 `Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.
@@ -184,6 +185,7 @@ class Recovery:
         # Before this group joined, it may have fetched weights from the running job straight into
         # its tensors (first_weights.py).
         self._is_torn |= self.catch_up.first_weights.has_written
+        # A state that this rank has loaded is valid until the group's next eviction.
         holds_state = self._evictions_at_load == evictions
         if not holds_state:
             self._checkpoint_step = None
@@ -225,7 +227,8 @@ class Recovery:
         """Return whether `lineage` is at the loaded checkpoint's step. If not, tell the machine.
 
         The steps differ if the newest checkpoint was damaged, and an older one was read. The other
-        groups take the step from this group's claim, so only this group's machine must be told.
+        groups take the step from this group's claim, so only this group's machine must be told. That
+        is the leader's task, and a follower always gets True.
         """
         presence = self._presence
         step = self._checkpoint_step
@@ -389,7 +392,7 @@ class Recovery:
                 presence.log.debug("offering %s snapshot_ms=%.1f", summary, _ms_since(started_at))
                 started_at = time.monotonic()
             with presence.changed:
-                # For the time statistics, the coming wait counts as the machine's next action.
+                # Have the coming wait counted as time that was lost to joiners.
                 presence.timekeeper.book(presence.replica.next_move())
             self._wait_in_transfer_barrier()
         if summary:

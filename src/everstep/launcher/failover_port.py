@@ -38,9 +38,11 @@ def open_port(settings: JobSettings) -> Port:
     # First try the endpoints that name this machine, and that this agent may serve.
     for endpoint in meeting.own_endpoints:
         host, number = host_and_port(endpoint)
+        # `bind` is either the wildcard address, or a loopback address. In the second case listen
+        # on the endpoint's own host, since there are many loopback addresses.
+        listen_on = host if is_loopback(bind) else bind
         try:
-            # `bind` is either a loopback address, or the wildcard address for all interfaces.
-            return Port(_listener(host if is_loopback(bind) else bind, number), endpoint)
+            return Port(_listener(listen_on, number), endpoint)
         except OSError as error:
             # This is an error only if this node must host the lighthouse.
             if meeting.hosts_lighthouse and not meeting.hosts_only_if_free:
@@ -60,7 +62,7 @@ def open_port(settings: JobSettings) -> Port:
 
 
 def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str | None:
-    """Return this agent's host:port, or None while no host that the `others` could use is known.
+    """Return this agent's host:port, or None if it knows no host yet that `others` can reach.
 
     The host is the local address from which this machine reaches the others. Workers choose their
     address in the same way.

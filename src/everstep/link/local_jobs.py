@@ -54,7 +54,8 @@ def last_ended(job_id: str | None) -> Summary:
     """
     summary = _parse_summary(local_lighthouses.kept_report(job_id))
     if summary is None:
-        raise ConfigError("the saved report of the job that ended last is damaged")
+        which = "the job that ended last" if job_id is None else f"job {job_id!r}"
+        raise ConfigError(f"the saved report of {which} is damaged")
     return summary
 
 

@@ -249,8 +249,8 @@ def items(text: str) -> tuple[str, ...]:
 
 def pairs(text: str, separator: str) -> dict[str, str]:
     """Read `NAME=VALUE,NAME=VALUE`, with `separator` in place of `=`. Names must be unique."""
-    # Split at every comma but a decimal one, as in `timeout=0,5s`. That has a digit before it, and
-    # only digits and perhaps a unit after it, up to the next comma or the end.
+    # Split at a comma that has no digit before it, or no decimals after it. So the decimal comma in
+    # `timeout=0,5s` stays. Decimals are digits and perhaps a unit, up to the next comma or the end.
     decimals_and_unit = r"\d+ ?[a-z]*\s*(?:,|$)"
     parts = re.split(rf"(?<!\d),|,(?!{decimals_and_unit})", unquoted(text))
     found: dict[str, str] = {}

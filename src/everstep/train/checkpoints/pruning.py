@@ -1,8 +1,9 @@
 """Deletes old checkpoints: all but the newest `keep`, and more when the disk is full.
 
-A complete checkpoint is deleted only if this job wrote it, in this start or an earlier one. A
-checkpoint stays if it is damaged, of a newer version, or of unknown origin. So does any file that a
-user has added. Any error of the storage ends the pruning at once.
+A complete checkpoint is deleted only if this job wrote it, in this start or an earlier one. It
+stays if it is damaged, of a newer version, or of unknown origin. So does any file that a user has
+added. An unfinished save is deleted if it is this job's, or if it is older than all checkpoints
+that are kept. Any error of the storage ends the pruning at once.
 
 `subfolder` is where the job saves, or "" for the folder itself (ownership.py). `job` is the job's
 name, which it writes into each of its checkpoints (files.py).
