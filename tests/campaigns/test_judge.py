@@ -70,6 +70,16 @@ def test_the_judge_imports_nothing_of_everstep():
                 assert node.level == 1 or (node.module or "").partition(".")[0] in allowed
 
 
+def test_a_machine_that_gets_slower_does_not_make_failures_cost_time(run):
+    run.fail("storage", "")
+    run.train(6, 30)
+    for number in range(31, 46):
+        run.step(f"w{number - 1}", f"w{number}", seconds=2.0, number=number)
+        if number in (35, 40):
+            run.fail("storage", "")
+    assert run.verdict.costs[-1].time_lost_s == 0
+
+
 def test_a_node_that_dies_and_catches_up_costs_its_share_and_the_pause(run):
     run.fail("node", "c", whole_after_s=5.0)
     run.step("w5", "w6", "ab", seconds=3.0)

@@ -2,6 +2,7 @@
 
 A failure's *window* lasts until the next one begins. The time that it has cost is the window's
 length, less the time in which an undisturbed job would have done the work that the window has kept.
+The speed of that job is taken from the steps around the failure, since a machine's speed drifts.
 
 A `Commit` is one step of the job. `history.heads` lists, in order of time, each commit that was
 once the job's newest. That includes those which a fall back to a checkpoint has undone.
@@ -38,15 +39,15 @@ class Cost:
     time_lost_s: float
 
 
-def usual_step_s(history: History, failures: list[Failure]) -> float:
-    """Return the median time of a step outside the failures."""
+def usual_step_s(heads: list[Commit], failures: list[Failure]) -> float:
+    """Return the median time of those of these steps that lie outside the failures, or else 0."""
 
     def overlaps_failure(start: float, end: float) -> bool:
         return any(failure.at < end and start < failure.whole_at for failure in failures)
 
     durations = [
         after.at - before.at
-        for before, after in itertools.pairwise(history.heads)
+        for before, after in itertools.pairwise(heads)
         if not overlaps_failure(before.at, after.at)
     ]
     return statistics.median(durations) if durations else 0.0
@@ -57,11 +58,12 @@ def usual_contributors(history: History) -> int:
 
 
 def costs_of(history: History, records: Records) -> list[Cost]:
-    # The time that an undisturbed job needs for one worker's batch.
-    batch_s = usual_step_s(history, records.failures) / usual_contributors(history)
-    window_ends = [*(following.at for following in records.failures[1:]), math.inf]
+    failures = records.failures
+    overall_step_s = usual_step_s(history.heads, failures)
+    workers = usual_contributors(history)
+    times = [-math.inf, *(failure.at for failure in failures), math.inf]
     costs = []
-    for failure, end in zip(records.failures, window_ends, strict=False):
+    for previous_at, failure, end in zip(times, failures, times[2:], strict=False):
         # A window runs from commit to commit, so that the windows add up to the whole run. It
         # begins with the last commit before the failure, if there is one.
         before = [commit for commit in history.heads if commit.at <= failure.at]
@@ -72,6 +74,9 @@ def costs_of(history: History, records: Records) -> list[Cost]:
         first = window[0]
         last = window[-1]
         window_s = last.at - first.at
+        nearby = [commit for commit in history.heads if previous_at < commit.at <= end]
+        # The time that an undisturbed job needs for one worker's batch.
+        batch_s = (usual_step_s(nearby, failures) or overall_step_s) / workers
         useful_s = (last.total_batches - first.total_batches) * batch_s
         aborts_by_worker = collections.Counter(
             (abort.node, abort.pid)

@@ -92,7 +92,9 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
         loss = round(statistics.fmean(losses), 4) if losses else None
         full_steps = round(commit.total_batches / workers, 2)
         curve.append(Point(at_s, commit.number, full_steps, loss))
-    return Verdict(findings, usual_step_s(history, records.failures), costs, retraining, curve)
+    return Verdict(
+        findings, usual_step_s(history.heads, records.failures), costs, retraining, curve
+    )
 
 
 def retrain(
