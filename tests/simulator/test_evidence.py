@@ -10,6 +10,7 @@ from tests.simulator.process import Process
 from tests.simulator.sabotage import SabotagedLighthouse
 from tests.simulator.test_newcomers import Compiles, Lighthouse
 from tests.simulator.test_outages import Story
+from tests.simulator.world import World
 
 # This seed draws a `min_replicas` of 1.
 SEED = 1
@@ -40,6 +41,17 @@ class KeepsANewcomerWarmingUp(Lighthouse, SabotagedLighthouse):
     """A member that is suspected for its slow start counts as alive, unless an agent says no."""
 
     changes_type = _KeepsANewcomerWarmingUp
+
+
+class _TrustsAnAnswerOfTheDead(Reconfigurer):
+    def _may_evict_last_holder(self, survivors):
+        return False
+
+
+class TrustsAnAnswerOfTheDead(SabotagedLighthouse):
+    """A member that has answered counts as a survivor, though its link has closed since."""
+
+    changes_type = _TrustsAnAnswerOfTheDead
 
 
 def until_logged(story, event, **fields):
@@ -95,6 +107,15 @@ def test_the_job_goes_on_when_the_last_member_loses_power_after_a_failover():
     outcome = world.run()
     assert outcome.verdict == "ok", outcome
     assert {process.replica.lineage.history for process in world.living()} == {"hg0.1/1-1.1"}
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (TrustsAnAnswerOfTheDead, "I8")]
+)
+def test_a_late_member_is_not_evicted_for_one_that_has_answered_and_died(lighthouse, verdict):
+    """In this schedule the only member that has answered is killed just before the deadline."""
+    outcome = World(627, groups=4, steps=12, runs_along=True, lighthouse_type=lighthouse).run()
+    assert verdict in outcome.verdict, outcome
 
 
 def test_a_round_waits_no_longer_for_a_silent_member_that_has_been_replaced():

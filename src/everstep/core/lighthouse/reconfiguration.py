@@ -331,11 +331,24 @@ class Reconfigurer:
                 return self._abandon_founding()
             case Lost():
                 return self._tell_why_undecided(way_out.waiting(state, now) or NOBODY_HOLDS)
+            case Won(survivors) if self._may_evict_last_holder(survivors):
+                # Within the link's grace they connect again, or become suspects themselves.
+                return []
             case Won(survivors):
                 out = self._judge_paths(survivors, now)
                 remaining = tuple(m for m in survivors if m not in state.suspects)
                 return out + self._grant(remaining, now)
         raise AssertionError("unreachable")
+
+    def _may_evict_last_holder(self, survivors: tuple[MemberId, ...]) -> bool:
+        """Return whether all survivors have lost their links, while a suspect still has its own.
+
+        The survivors may have died after they answered. Then only that suspect holds the state.
+        """
+        is_connected = self._roster.is_connected
+        if any(map(is_connected, survivors)):
+            return False
+        return any(map(is_connected, self.may_return()))
 
     def _judge_paths(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
         """Suspect the members that must be left out because another member cannot reach them."""
