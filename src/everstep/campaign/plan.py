@@ -66,8 +66,8 @@ class Plan:
                 raise ConfigError(f"--kinds has no {kind!r}; it has {', '.join(KINDS)}")
             if kind in CHECKPOINT_KINDS and self.checkpoints is None:
                 raise ConfigError(
-                    f"the failure kind {kind!r} needs --checkpoints, "
-                    "the folder in which the script saves its checkpoints"
+                    f"the failure kind {kind!r} needs --checkpoints before the script's name, "
+                    "with the folder in which the script saves its checkpoints"
                 )
         if len(self.machines) > MACHINES_MAX:
             raise ConfigError(f"this needs over {MACHINES_MAX} machines: ask for fewer --failures")

@@ -34,6 +34,7 @@ def tables(verdicts: dict[str, Verdict]) -> str:
         findings = [(it.claim, HOLDS[it.holds], it.detail) for it in verdict.findings]
         parts.append(_table(("claim", "holds", "found"), findings))
         parts.append(_by_cause(verdict.costs))
+    parts.append("`everstep help campaign` explains the claims and the columns.\n")
     return "\n".join(parts)
 
 

@@ -131,8 +131,8 @@ def replays(errors: dict[int, float]) -> Finding:
     if wrong:
         faults = [f"off by {errors[number]:.1e} at step {number}" for number in wrong]
         return Finding(REPLAYS, False, _summarize(faults))
-    detail = f"off by at most {max(errors.values()):.1e} in {len(errors)} comparisons"
-    return Finding(REPLAYS, True, f"{detail}, up to step {max(errors)}")
+    worst = f"off by at most {max(errors.values()):.1e} of their movement"
+    return Finding(REPLAYS, True, f"{worst} in {len(errors)} comparisons, up to step {max(errors)}")
 
 
 def learns(losses: list[float], undisturbed: list[list[float]]) -> Finding:
@@ -149,8 +149,9 @@ def learns(losses: list[float], undisturbed: list[list[float]]) -> Finding:
     highest = references[-1]
     margin = max(highest - lowest, LOSS_MARGIN * abs(statistics.mean(references)))
     holds = lowest - margin <= final_loss <= highest + margin
-    listed = ", ".join(f"{loss:.3f}" for loss in references)
-    return Finding(LEARNS, holds, f"{final_loss:.3f}; undisturbed {listed}")
+    listed = ", ".join(f"{loss:.4g}" for loss in references)
+    allowed = f"{lowest - margin:.4g} to {highest + margin:.4g}"
+    return Finding(LEARNS, holds, f"{final_loss:.4g}; undisturbed {listed}; allowed {allowed}")
 
 
 def no_leak(usages: list[Usage]) -> Finding:
