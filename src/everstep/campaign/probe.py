@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import xxhash
 
+from everstep.campaign.judge import snapshots
 from everstep.campaign.judge.records import Abort, Batch, Step, WorkerRecord, line_of
 
 if TYPE_CHECKING:
@@ -173,32 +174,29 @@ class Probe:
         number = step.number or int(step.after, 16)
         is_due = number % SAVE_WEIGHTS_EVERY == 0 or self._read_order() == "keep"
         if is_due and self._keeps_weights and step.counts and not is_sharded:
-            self._save_weights(parameters)
+            self._save_snapshot(optimizer)
         self._samples = []
         self._has_run_backward = False
         self._loss = None
 
     def _parameters_if_followed(self, optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
         """Return the optimizer's parameters if it is the one to follow, and otherwise none."""
-        parameters = [it for group in optimizer.param_groups for it in group["params"]]
+        parameters = snapshots.parameters_of(optimizer)
         shapes = [it.shape for it in parameters]
         self._followed_shapes = self._followed_shapes or shapes
         # Only the beginning is compared, so the optimizer still matches after `add_param_group`.
         return parameters if shapes[: len(self._followed_shapes)] == self._followed_shapes else []
 
-    def _save_weights(self, parameters: "list[torch.Tensor]") -> None:
-        """Write the weights, unless another worker does."""
-        import torch
-
+    def _save_snapshot(self, optimizer: "torch.optim.Optimizer") -> None:
+        """Write the weights and the optimizer's state, unless another worker does."""
         file = self._folder / "weights" / self._digest_after
         unfinished = file.with_suffix(".unfinished")
         if file.exists():
             return
         with contextlib.suppress(FileExistsError), unfinished.open("xb") as stream:
-            for parameter in parameters:
-                values = bytearray(torch.float32.itemsize * parameter.numel())
-                torch.frombuffer(values, dtype=torch.float32).copy_(parameter.detach().flatten())
-                stream.write(values)
+            with file.with_suffix(snapshots.STATE_SUFFIX).open("wb") as state_stream:
+                snapshots.write(state_stream, snapshots.state_of(optimizer))
+            snapshots.write(stream, snapshots.parameters_of(optimizer))
             stream.flush()
             unfinished.rename(file)
 

@@ -2,7 +2,7 @@
 
     steps/NODE-PID.jsonl   each worker's batches, steps and aborted steps
     events.jsonl           what the campaign did and saw
-    weights/DIGEST         the weights after some steps, as float32 in the optimizer's order
+    weights/DIGEST         the weights after some steps, and the optimizer's state (snapshots.py)
 
 All times are seconds on the monotonic clock, which the machines share.
 """

@@ -2,7 +2,9 @@
 
 Two runs whose sums are rounded differently drift apart, and after thousands of steps no limit could
 tell that from a mistake. So the replay compares its weights with the job's wherever these were
-saved, and goes on from the job's. It keeps its own optimizer and schedule throughout.
+saved, and goes on from the job's. It takes over the optimizer's state there too: where a training
+amplifies rounding errors, the momentum would carry them from one comparison to the next, and they
+would grow without bound. It keeps its own schedule throughout.
 
 A Recipe is the user's file with a class `Plain`, which makes the training steps in plain PyTorch.
 """
@@ -12,6 +14,7 @@ from pathlib import Path
 
 import torch
 
+from . import snapshots
 from .recipe import Recipe
 
 
@@ -30,7 +33,7 @@ def replay(
     weights have moved since the last comparison.
     """
     plain = recipe.make()
-    parameters = [it for group in plain.optimizer.param_groups for it in group["params"]]
+    parameters = snapshots.parameters_of(plain.optimizer)
     last_compared = _flat(parameters)
     errors = {}
     losses = []
@@ -39,8 +42,7 @@ def replay(
         if number not in weight_files:
             continue
         replayed = _flat(parameters)
-        content = bytearray(weight_files[number].read_bytes())
-        recorded = torch.frombuffer(content, dtype=torch.float32)
+        recorded = snapshots.read(weight_files[number])
         if len(recorded) != len(replayed):
             raise ValueError(
                 f"the job has {len(recorded)} weights, and Plain's optimizer has {len(replayed)}"
@@ -48,6 +50,7 @@ def replay(
         moved = torch.dist(replayed, last_compared)
         errors[number] = float(torch.dist(replayed, recorded) / moved)
         _load_flat(parameters, recorded)
+        _load_state(plain.optimizer, weight_files[number].with_suffix(snapshots.STATE_SUFFIX))
         last_compared = recorded
         if number in validation_steps:
             losses.append(float(plain.validate()))
@@ -76,6 +79,14 @@ def undisturbed(
         if number in validation_steps:
             losses.append(float(plain.validate()))
     return losses
+
+
+def _load_state(optimizer: torch.optim.Optimizer, file: Path) -> None:
+    tensors = snapshots.state_of(optimizer)
+    recorded = snapshots.read(file)
+    # If the sizes differ, Plain has another kind of optimizer, which the weights will show.
+    if tensors and len(recorded) == sum(tensor.numel() for tensor in tensors):
+        _load_flat(tensors, recorded)
 
 
 def _flat(parameters: list[torch.Tensor]) -> torch.Tensor:
