@@ -167,9 +167,11 @@ def with_lightning(watch: Watch) -> None:
 
         def on_train_batch_start(self, batch, batch_idx):
             self.rate = self.trainer.optimizers[0].param_groups[0]["lr"]
+            # This must be asked now. After a death in the step, the epoch may have more batches.
+            self.makes_step = not self.trainer.fit_loop._should_accumulate()
 
         def on_train_batch_end(self, outputs, batch, batch_idx):
-            if not self.trainer.fit_loop._should_accumulate():
+            if self.makes_step:
                 progress = {"rate": self.rate, "epoch": self.current_epoch}
                 self.trainer.should_stop = watch.step_ended(self.global_step, self, **progress)
 
