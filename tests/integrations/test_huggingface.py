@@ -15,7 +15,7 @@ import torch
 
 from everstep.errors import ConfigError, GroupDrained
 from everstep.integrations.huggingface import prepare
-from tests.integrations.two_groups import EPOCHS, STEPS, assert_trained_once, told
+from tests.integrations.two_groups import EPOCHS, SAMPLES, STEPS, assert_trained_once, told
 from tests.launcher.agents import ROOT, script, start_agent, stderr_of
 from tests.support import proc
 from tests.support.processes import Spawned, Spawner
@@ -43,6 +43,7 @@ group = os.environ["REPLICA_GROUP_ID"]
 dies_at, victim = settings.pop("dies_at", 0), settings.pop("victim", "1")
 patience, min_replicas = settings.pop("patience", 0), settings.pop("min_replicas", 2)
 dropout, weights = settings.pop("dropout", 0.1), settings.pop("weights", int(group))
+dies_in = settings.pop("dies_in", 0)
 drawn = []
 
 class Net(torch.nn.Module):
@@ -62,6 +63,12 @@ class Watch(TrainerCallback):
     def on_train_begin(self, args, state, control, **_):
         self.write(began=state.global_step)
         self.step = state.global_step
+    def on_step_begin(self, args, state, control, **_):
+        if state.global_step + 1 == dies_in:
+            # Each waits for the other to open the pipe, so both have drawn their batches.
+            open(folder / "pipe", "r" if group == victim else "w").close()
+            if group == victim:
+                os._exit(0)
     def on_step_end(self, args, state, control, model, lr_scheduler, **_):
         if state.global_step > self.step:
             weights = torch.cat([p.detach().flatten() for p in model.parameters()]).numpy().tobytes()
@@ -187,6 +194,20 @@ def test_when_the_group_that_writes_dies_another_one_writes_what_was_due_and_ope
     assert len(list((tmp_path / "wandb").glob("offline-run-*"))) >= 2
 
 
+def test_the_samples_of_a_group_that_dies_in_an_epochs_short_last_step_are_made_up_for(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    """Each group has 60 batches in an epoch: eight steps of seven, and a ninth of four."""
+    os.mkfifo(tmp_path / "pipe")
+    settings = {"num_train_epochs": EPOCHS, "gradient_accumulation_steps": 7}
+    agent = start(spawn, tmp_path, dies_in=9, min_replicas=1, eval_strategy="epoch", **settings)
+    assert agent.wait(DEADLINE_S) == 0, agent.output()
+    drawn = Counter(it for own in told(tmp_path, "step") for line in own for it in line["samples"])
+    assert drawn == dict.fromkeys(range(SAMPLES), EPOCHS)
+    survivors_evaluations, _ = told(tmp_path, "evaluated")
+    assert len(survivors_evaluations) == EPOCHS
+
+
 def test_a_job_that_is_stopped_saves_and_the_same_command_goes_on(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -279,6 +300,7 @@ def make_trainer(folder: Path, adapts: bool = False, **settings: Any) -> Any:
         n_head=2,
         resid_pdrop=0.0,
         embd_pdrop=0.0,
+        attn_pdrop=0.0,
     )
     args = hugging_face.TrainingArguments(
         output_dir=str(folder),
@@ -389,6 +411,29 @@ def test_a_job_that_is_stopped_after_an_aborted_step_saves_the_schedule_of_the_l
         trainer.train()
     schedule = torch.load(tmp_path / "checkpoint-5/scheduler.pt", weights_only=True)
     assert schedule["last_epoch"] == 5
+
+
+def test_an_epochs_short_last_step_is_made_again_if_it_aborts(tmp_path: Path) -> None:
+    """An epoch has 13 batches: four steps of three, and a fifth of one."""
+    hugging_face = importlib.import_module("transformers")
+    settings = {"num_train_epochs": 2, "gradient_accumulation_steps": 3}
+    plain = make_trainer(tmp_path / "plain", **settings)
+    plain.train()
+    trainer = make_trainer(tmp_path / "prepared", **settings)
+    prepare(trainer)
+    manager = trainer._save_checkpoint.func.__self__.manager
+    steps_to_abort = [5]
+
+    class Aborts(hugging_face.TrainerCallback):
+        def on_pre_optimizer_step(self, args, state, control, **_):
+            if state.global_step + 1 in steps_to_abort:
+                steps_to_abort.clear()
+                manager.report_error(RuntimeError("this step is aborted"))
+
+    trainer.add_callback(Aborts())
+    trainer.train()
+    assert not steps_to_abort
+    torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict())
 
 
 def test_what_would_go_wrong_is_refused(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import json
 import math
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -85,6 +85,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._resume_position: dict[str, Any] | None = None
         self._has_opened_loggers = False
         self._saved_step = 0
+        # The batches that the trainer has been given in its current epoch.
+        self._batches_in_epoch = 0
         # Whether this process is rank 0 of its replica group.
         self._is_leader = True
         # Whether the trainer's `train()` has returned normally.
@@ -105,6 +107,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         override_methods(
             trainer.callback_handler,
             self.on_train_begin,
+            self.on_epoch_begin,
             self.on_optimizer_step,
             self.on_step_end,
             self.on_log,
@@ -188,16 +191,26 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """
         return original(num_training_steps, optimizer or self._trainer.optimizer.optimizer)
 
-    def get_batch_samples(self, original: Callable[..., Any], *args: Any) -> tuple[list[Any], Any]:
+    def get_batch_samples(
+        self, original: Callable[..., Any], epoch: Iterator[Any], accumulation: int, *args: Any
+    ) -> tuple[list[Any], Any]:
         """Return the batches of a step, and the number of tokens that its loss is divided by.
 
         With `average_tokens_across_devices`, that number is the average over the groups.
         """
+        assert self._loader is not None
         if self._max_steps() <= self._trainer.state.global_step:
             # This group has resumed or joined after the last step, so nothing is left to train.
             self._trainer.control.should_training_stop = True
             return [], None
-        batches, token_count = original(*args)
+        # The trainer steps after every `accumulation`-th batch of an epoch, even amid the batches
+        # that we return. If an epoch goes on after a short step, the next one must fill that up.
+        count = accumulation - self._batches_in_epoch % accumulation
+        batches, token_count = original(self._loader.up_to_end(epoch), count, *args)
+        self._batches_in_epoch += len(batches)
+        if not batches:
+            # The trainer would ask again without end, since we have told it no length of an epoch.
+            self._trainer.control.should_epoch_stop = True
         if token_count is not None and self._trainer.args.average_tokens_across_devices:
             token_count = torch.as_tensor(token_count, dtype=torch.float32)
             # Suppress the warning that a count was reduced before a group failed. An average count
@@ -266,6 +279,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._has_opened_loggers = is_main
         self._set_trainer_main(is_main)
         return original(args, state, control)
+
+    def on_epoch_begin(self, original: Callable[..., Any], *args: Any) -> Any:
+        self._batches_in_epoch = 0
+        return original(*args)
 
     def on_optimizer_step(self, original: Callable[..., Any], *args: Any) -> Any:
         # The step is still open here if a GradScaler has skipped the optimizer.

@@ -125,6 +125,17 @@ class SharedLoader:
             if not is_empty:
                 return
 
+    def up_to_end(self, epoch: Iterator[Any]) -> Iterator[Any]:
+        """Yield from an iterator over this loader, but never ask it for more than the epoch has.
+
+        An iterator that has ended once yields nothing more. But the epoch goes on if its last step
+        aborts, or commits without the samples of a group that has died.
+        """
+        for batch in epoch:
+            yield batch
+            if self.is_at_end:
+                return
+
     def __len__(self) -> int:
         """Return how many batches this process gets in an epoch when all groups are there."""
         return math.ceil(len(self.dataset) / (self.batch_size * self._workers))
