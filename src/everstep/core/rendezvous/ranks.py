@@ -25,10 +25,10 @@ class RankPolicy(str, enum.Enum):
 
 
 def assign(nodes: "Sequence[NodeSpec]", previous: Mapping[str, int]) -> tuple[str, ...]:
-    """Return the ids of at most `max_nodes` nodes, in rank order. The other nodes are spares.
+    """Choose at most `max_nodes` nodes for a round, and return their ids in rank order.
 
     `nodes` are in the order of their arrival, and the first one's settings are used. `previous`
-    has the ranks of the round before.
+    has the ranks of the round before. The nodes that are not chosen wait as *spares*.
     """
     settings = nodes[0]
     if settings.ranks is RankPolicy.INFRASTRUCTURE:
@@ -55,7 +55,12 @@ def _by_infrastructure(nodes: "Sequence[NodeSpec]") -> list[str]:
 
 
 def _keeping_ranks(ids: list[str], previous: Mapping[str, int], nodes_max: int) -> tuple[str, ...]:
-    """Order the nodes so that as many as possible keep the ranks that they had."""
+    """Order the nodes so that as many as possible keep the ranks that they had.
+
+    Suppose that a, b, c and d had the ranks 0 to 3, and b has died. Now there are only the ranks 0
+    to 2. So a and c keep theirs, and d is *displaced* to the free rank 1. If a newcomer had come
+    in b's place, d would keep rank 3, and the newcomer would get rank 1.
+    """
     # Survivors of the round before are chosen first, and then newcomers as they have arrived.
     survivors = [node_id for node_id in ids if node_id in previous]
     survivors = sorted(survivors, key=previous.__getitem__)[:nodes_max]
@@ -78,12 +83,15 @@ def _keeping_ranks(ids: list[str], previous: Mapping[str, int], nodes_max: int) 
 
 
 def _by_domain(nodes: "Sequence[NodeSpec]", domain_size: int) -> list[str]:
-    """Order the nodes: whole domains, then the rest of each domain, then nodes without a domain."""
+    """Order the nodes: complete domains, then leftover nodes, then nodes without a domain.
+
+    With a `domain_size` of 4, a domain of 9 nodes counts as two complete domains and one leftover
+    node. A `domain_size` of 0 means the size of the largest domain.
+    """
     domains: dict[str, list[str]] = {}
     for node in nodes:
         domains.setdefault(node.domain, []).append(node.node_id)
     without_domain = _in_natural_order(domains.pop("", []))
-    # `domain_size` is the number of nodes in a whole domain. 0 means the size of the largest one.
     size = domain_size or max(map(len, domains.values()), default=0)
     whole: list[str] = []
     rest: list[str] = []
@@ -96,7 +104,11 @@ def _by_domain(nodes: "Sequence[NodeSpec]", domain_size: int) -> list[str]:
 
 
 class WorkerRanks(msgspec.Struct, frozen=True, array_like=True):
-    """The ranks of a node's workers. They count up from `base_rank`, and from `base_role_rank`."""
+    """The ranks of one node's workers.
+
+    The worker with local rank i has the rank `base_rank + i` among all workers, and the rank
+    `base_role_rank + i` among the workers of its role (`--role`).
+    """
 
     base_rank: int
     world_size: int

@@ -1,17 +1,19 @@
 """The lighthouse's side of one rendezvous, in which the nodes of one group of a job meet.
 
-The nodes agree on who takes part, on their ranks, and on the store's address. This file tracks
-which nodes are connected, have died or have come back. rounds.py handles the agreement itself,
-which is called a *round*.
+The nodes agree on who takes part, on their ranks, and on the store's address. One such agreement is
+a *round*, and rounds.py handles it. This file tracks which nodes are connected, have died or have
+come back. A *link* is a node's connection to the lighthouse. A rendezvous that is *closed* forms no
+more rounds, for example because all its nodes have finished.
 
 Nothing is written to disk. After a restart of the lighthouse, each node reports its round in its
 NodeHello, and the round is restored from these reports. No new round begins until all its nodes are
 back, or until `return_timeout_s` have passed.
 
 A *world* is a job without replica groups, whose nodes all meet in one rendezvous, as with torchrun.
-It may be *regrouped*: its rendezvous is closed, and each node goes on as a replica group. The nodes
-stay connected here, and seats.py gives each its *seat*, the number of its group. So a node that
-comes later with the same command learns at once that there is no world to join.
+If its script asks for replica groups, the world is *regrouped*: its rendezvous is closed, and each
+node goes on as a replica group of its own. seats.py gives each node a *seat*, which is the number
+of that group. The nodes stay connected to the closed rendezvous, which keeps it closed. So a node
+that comes later and asks to join the world learns at once that it must ask for a seat instead.
 """
 
 import itertools
@@ -118,17 +120,19 @@ class RendezvousMachine:
         self._rounds = Rounds(config, self._roster)
         # Only a world that was regrouped has seats.
         self._seats: Seats | None = None
-        # For each contender's nonce (the id of its process): if the node whose id it claims is
-        # heard after this time, that node is certainly alive, and the contender is refused.
+        # `_answer_contender` keeps a time here for each contender. The key is the contender's
+        # *nonce*, the random id of its process.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # The earliest deadline of any node, as `next_deadline` last computed it. A tick that comes
-        # much later shows that this process was stopped.
+        # much later shows that the lighthouse's own process was paused.
         self._wake_at = math.inf
 
-        # If a node from before a restart of the lighthouse connects before this time, the machine
-        # waits for the other such nodes.
+        # The *return window* is the first `return_timeout_s` of this rendezvous. If the lighthouse
+        # has restarted, the nodes of the last round are expected to reconnect within it.
         self._return_window_ends_at = 0.0
-        # The deadline for the nodes from before a restart. While it is set, no round is formed.
+        # This is set only while such nodes are awaited, and no round is formed meanwhile. The wait
+        # begins when a restart becomes known: from `has_run_before`, or from a node's hello. It
+        # ends with the return window, or as soon as all nodes are back.
         self._return_deadline: float | None = None
 
         # The message that nodes get while the rendezvous is closed. It is None while it is open.
@@ -153,7 +157,8 @@ class RendezvousMachine:
             if self._exclusions.admit(event.node):
                 out.append(Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node)))
         elif isinstance(event, StopSeating):
-            # Stop only if nodes are here. Otherwise the stop would end the job's next run.
+            # The seats remember a stop, and tell it to every node that comes later. If no node is
+            # here now, that would stop the job's next run, so the event is then ignored.
             if self.is_seating:
                 assert self._seats is not None
                 out += self._seats.end(event.why, is_stopped=True)
@@ -225,9 +230,10 @@ class RendezvousMachine:
     # ---- deadlines
 
     def _extend_deadlines_if_paused(self, now: float) -> None:
-        """Extend the nodes' deadlines if this process was stopped, and so could read no messages.
+        """Extend the nodes' deadlines if the lighthouse was paused, and so could read no messages.
 
-        The failure detector does the same for its own deadlines.
+        The deadlines move by the time that this tick is late, plus LATENESS_MIN_S to read what has
+        arrived meanwhile. The failure detector does the same for its own deadlines.
         """
         lateness = now - self._wake_at
         if lateness < LATENESS_MIN_S:
@@ -294,8 +300,9 @@ class RendezvousMachine:
     def _on_leave(self, node: Node, reason: str, now: float) -> list[Effect]:
         out = self._remove(node, f"it left: {reason}" if reason else "it left", now)
         if self._exclusions.why_excluded(node.spec.machine_name):
-            # An excluded node will not be back, so another node may take its place at once. A
-            # vacancy is filled only when it is old enough, so this one is backdated.
+            # Usually a spare of another group fills a vacancy only after a wait, in case the
+            # group's own node comes (vacancies.py). An excluded node will not be back, so backdate
+            # the vacancy to skip that wait.
             self._vacancies.set_lacking(self._config.group, self._rounds.lacking(), now=-math.inf)
         elif not self._roster.nodes:
             # The last node has left on purpose, so nobody is to take its place. With a minimum of
@@ -304,6 +311,7 @@ class RendezvousMachine:
         return out
 
     def _on_close(self, node_id: str, close: CloseRendezvous) -> list[Effect]:
+        """Regroup the world, end a job whose nodes have seats, or else close the rendezvous."""
         if close.regroups:
             return self._regroup()
         reason = close.reason[:REASON_CHARS_MAX]
@@ -323,15 +331,18 @@ class RendezvousMachine:
     def _on_hello(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Refuse the node, or welcome it and restore the state that it reports."""
         spec = hello.node
-        # A node that is to be a group of its own sends a `wish`. Its `seat` is the one that the
-        # node holds already, if any.
+        # Only a node that wants a seat sends a `wish`. `wish.seat` is the seat that it holds
+        # already, if any.
         wants_new_seat = hello.wish is not None and hello.wish.seat is None
         out = self._update_exclusions(hello, now)
         why_excluded = self._exclusions.why_excluded(spec.machine_name)
+        # An excluded node may reconnect to the round or seat that it has, but gets no new one.
         if why_excluded and (hello.is_joining or wants_new_seat):
             return [*out, _refusal(link, NodeRefusal.EXCLUDED, why_excluded)]
 
         old = self._roster.nodes.get(spec.node_id)
+        # If the nonces differ, another process has this node_id. Unless that process is still
+        # connected, it counts as dead, and the new one takes its place.
         if old is not None and old.spec.nonce != spec.nonce:
             if old.link is not None and old.link != link:
                 return out + self._answer_contender(old, link, hello, now)
@@ -359,16 +370,18 @@ class RendezvousMachine:
         return []
 
     def _answer_contender(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:
-        """Answer a process that claims the node_id of a connected one.
+        """Answer a new process (the *contender*) that claims the node_id of a connected process.
 
-        This closes the new process's link, so that it keeps reconnecting. If the old process times
-        out meanwhile, the new one gets the id. If the old process sends a message, it is alive, and
-        the new one is refused.
+        The old process may be alive, or may have died without closing its link. Until that is
+        known, each hello of the contender is answered by closing its link, so that it tries again.
+        If the old process times out meanwhile, the contender gets the id. If the old process sends
+        a message, it is alive, and the contender is refused.
         """
         node_id = hello.node.node_id
         nonce = hello.node.nonce
         if nonce not in self._proof_of_life_after:
-            # A message that arrives sooner may have been sent just before the old process died.
+            # Only a message after this time proves that the old process lives. One that arrives
+            # sooner may have been sent just before it died.
             self._proof_of_life_after[nonce] = now + self._config.heartbeat_interval_s
         if old.heard_at < self._proof_of_life_after[nonce]:
             why = f"node id {node_id} is connected from another process; checking that it lives"
@@ -395,6 +408,7 @@ class RendezvousMachine:
             self._return_deadline = self._return_window_ends_at
         if hello.wish is None:
             return out + self._restore_node(node, hello, now)
+        # The node wants a seat. The first such node turns the world into replica groups.
         out += self._regroup()
         assert self._seats is not None
         return out + self._seats.come(spec, hello.wish)
@@ -415,10 +429,13 @@ class RendezvousMachine:
             awaits_returns = self._return_deadline is not None
             claims_membership = hello.is_member
             if claims_membership and self._rounds.is_in(node.spec.node_id, last_round.round):
+                # Only the node's link had failed, and the node is still in its round.
                 out += self._rounds.resend_waiting(node)
             elif claims_membership:
+                # The lighthouse has restarted, or the node is out of the round without knowing it.
                 out += self._rounds.rejoin(node, last_round, awaits_returns)
             elif awaits_returns:
+                # The node was between two rounds when the lighthouse restarted.
                 self._rounds.remember_rank(node, last_round)
 
         if hello.is_joining and last_round is not None:
@@ -435,7 +452,9 @@ class RendezvousMachine:
     def _begins_new_run(self, hello: NodeHello) -> bool:
         """Return whether this hello begins a new run, for which a closed rendezvous opens again.
 
-        It does if the node left after the closing, comes back to join, and is the only node here.
+        A closed rendezvous stays closed for `closed_kept_s`, to turn latecomers away. But a node
+        that has left after the closing is no latecomer. If it comes back to join, and is the only
+        node here, somebody has started the job again.
         """
         is_about_to_join = hello.is_joining or (hello.last is None and not hello.is_closed)
         saw_the_close = hello.node.node_id in self._gone_after_close
@@ -476,7 +495,8 @@ class RendezvousMachine:
         if self._seats is not None and self._seats.has(node_id):
             self._seats.go(node_id)
             if not self._roster.nodes:
-                # The next job under this name may need one world.
+                # The last node is gone. Undo the regrouping, since the next job with this id may
+                # want to run as a world.
                 self._reopen()
         if self._closed is not None:
             self._gone_after_close.add(node_id)
@@ -485,7 +505,10 @@ class RendezvousMachine:
         return out
 
     def _redirect_idle_node(self, now: float) -> list[Effect]:
-        """Send a node that gets into no round here to a group that lacks a node."""
+        """Update this group's vacancy, and send an idle node to a group that lacks a node.
+
+        A node is *idle* if it gets into no round here: the round is full, or has too few nodes.
+        """
         group = self._config.group
         node = self._rounds.idle_node()
         self._vacancies.set_lacking(group, self._rounds.lacking(), now)
@@ -557,6 +580,7 @@ class RendezvousMachine:
         return self._rounds.close(_REGROUPED)
 
     def _make_seats(self) -> Seats:
+        """Return new seats. This is a method so that tests can override it."""
         return Seats(self._roster)
 
     def _send_closed(self, node: Node) -> Effect:

@@ -33,9 +33,9 @@ class RendezvousConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The lighthouse's settings for the rendezvous of one group."""
 
     group: str
-    # An id of this instance of the rendezvous. It changes when the lighthouse restarts.
+    # A random id of this rendezvous, by which a node notices that the lighthouse has restarted.
     life: str
-    # The job ran before this instance was created, so nodes of an earlier round may come back.
+    # The lighthouse has just restarted and knows the job, so nodes of an earlier round may return.
     has_run_before: bool = False
     heartbeat_interval_s: float = 1.0
     heartbeat_timeout_s: float = 6.0
@@ -53,7 +53,7 @@ class Node(msgspec.Struct, kw_only=True):
     """A live node."""
 
     spec: NodeSpec
-    # The number of the node's connection. It is None during `link_grace_s` after that has closed.
+    # This is None if the node's link has closed. The node then has `link_grace_s` to reconnect.
     link: int | None
     # The group's workers were restarted this often, as far as this node knows.
     restarts: int = 0

@@ -8,7 +8,10 @@ A round is one agreement of nodes on their ranks and on their store. It goes thr
     COMPLETE   Every node was sent its rank and the store's address. The round is dissolved if one
                of its nodes dies, leaves or asks for the next round.
 
-At most one round is HOSTING or COMPLETE. Nodes that arrive later wait for the next one.
+At most one round is HOSTING or COMPLETE. Nodes that arrive later wait for the next one. A waiting
+node for which the next round has no room is a *spare*.
+
+With `min_healthy`, a complete round survives the loss of a node while that many nodes are healthy.
 
 After a restart of the lighthouse, the nodes report which round they are in. That round is then
 *restored*: it is COMPLETE at once, and gains its nodes one by one as they come back. A round's
@@ -62,11 +65,14 @@ class Rounds:
     def __init__(self, config: RendezvousConfig, roster: NodeRoster) -> None:
         self._config = config
         self._roster = roster
+        # `_barrier.arrived` has the nodes that wait for a round. The nodes that are chosen for one
+        # stay in it until that round is COMPLETE.
         self._barrier = Barrier()
         self.stage = Stage.FORMING
         # The rendezvous is closed, so there is no next round.
         self.is_closed = False
-        # The nodes' latest `min_nodes`. It is kept even when all nodes are lost.
+        # The nodes' `min_nodes`, as `lacking` last saw it. It is kept when all nodes are lost, so
+        # that the group still asks for replacements.
         self.min_nodes_wanted = 0
 
         # These describe the round that is HOSTING or COMPLETE.
@@ -82,12 +88,13 @@ class Rounds:
         # The count in the last NodesWaiting that was sent to the round's nodes.
         self._announced_waiting = 0
 
-        # The highest round number seen so far.
+        # The highest round number that was given out here, or that a node has reported.
         self._highest_number = 0
         # The rounds up to this number are over for certain.
         self._highest_ended_number = 0
 
-        # The newest round from before a restart of the lighthouse.
+        # The number and size of the newest round that a node has reported from before a restart of
+        # the lighthouse. They are 0 if there is none.
         self._pre_restart_number = 0
         self._pre_restart_size = 0
         # The ranks of the restored round whose nodes have come back.
@@ -101,7 +108,7 @@ class Rounds:
         """Handle a node's request for the next round. It had `rank` in `last_round`."""
         node_id = node.spec.node_id
         if last_round is not None:
-            # The request itself ends `last_round`. If that round still stands, it is dissolved.
+            # By asking for the next round, a node ends its last one for all nodes.
             self._highest_ended_number = max(self._highest_ended_number, last_round.n)
             if self.stage is Stage.COMPLETE and last_round == self.round:
                 self._barrier.arrive(node_id)
@@ -244,7 +251,10 @@ class Rounds:
         )
 
     def idle_node(self) -> Node | None:
-        """Return the newest waiting node, if it gets no round here and may go to another group."""
+        """Return the newest waiting node, if it gets no round here and may go to another group.
+
+        It gets no round if it is a spare, or if too few nodes are here to form one.
+        """
         if not self._barrier.arrived:
             return None
         is_spare = self.stage is Stage.COMPLETE and not self._waiting_count()
@@ -296,9 +306,9 @@ class Rounds:
             return []
         reason = f"node {node_id} is gone: {why}"
         if self.stage is not Stage.COMPLETE:
+            # The round was HOSTING, and must be formed again. Its other nodes have already waited
+            # for latecomers (the *last call*), so they need not wait again.
             self._end()
-            # The remaining nodes have already waited for latecomers (the *last call*), so do not
-            # make them wait again.
             self._barrier.last_call_ends_at = now
             return [Log("round not completed", {"group": self._config.group, "why": reason})]
         if self.is_closed:
@@ -318,7 +328,10 @@ class Rounds:
         return self.dissolve(why)
 
     def dissolve(self, why: str, asked_by: str = "") -> list[Effect]:
-        """End the round, and send RoundDissolved to its living nodes, except to `asked_by`."""
+        """End the round, tell its living nodes, and expect them back for the next round.
+
+        `asked_by` is the node that has asked for the next round, if any. It need not be told.
+        """
         assert self.round is not None
         dissolved = RoundDissolved(self.round, why, is_asked_for=bool(asked_by))
         previous = self.ranks
@@ -332,6 +345,7 @@ class Rounds:
         return out
 
     def _end(self) -> None:
+        """Forget the round and go back to FORMING, without telling any node."""
         assert self.round is not None
         self._highest_ended_number = max(self._highest_ended_number, self.round.n)
         self.stage = Stage.FORMING
@@ -372,6 +386,8 @@ class Rounds:
             return self._send(node, dissolved)
         out: list[Effect] = []
         is_from_before_restart = last.round.life != self._config.life
+        # A node may report a round that is over: another node has asked for the next one, or has
+        # reported a later one. Such a round must not be restored.
         if is_from_before_restart and last.round.n > self._highest_ended_number:
             out += self._restore(last)
         if not self._has_place_for(last):
@@ -419,7 +435,10 @@ class Rounds:
         return is_current and self.size == last.size and is_free
 
     def remember_rank(self, node: Node, last: RoundInfo) -> None:
-        """Note a node's rank in an ended round from before the restart, so that it can keep it."""
+        """Note the rank that a node had before the restart, so that it keeps it in the next round.
+
+        This is for a node whose round `last` is over, and so is not restored.
+        """
         if self.stage is not Stage.FORMING or last.round.life == self._config.life:
             return
         if last.round.n > self._pre_restart_number:

@@ -2,8 +2,8 @@
 
 A node's *seat* is the number of its group. The first seats are assigned once enough nodes are here
 for a rendezvous round (barrier.py). A node keeps its seat while it lives. A node that comes later,
-or comes back, gets a free seat, so the job has the same groups whichever machines run them. Beyond
-`max_nodes`, nodes wait as spares.
+or comes back, gets a free seat, so the job has the same groups whichever machines run them. If all
+`max_nodes` seats are taken, it waits as a spare.
 
 Nothing is written to disk: after a restart of the lighthouse, the nodes report their seats.
 """
@@ -60,7 +60,8 @@ class Seats:
         self._barrier.arrive(node_id)
         if wish.seat is None:
             return []
-        # Tell the node that its seat is lost, or it would claim it again from the next lighthouse.
+        # The node's old seat is not free. Tell the node, so that it forgets that seat. Otherwise it
+        # would claim the seat again after a restart of the lighthouse.
         return [SendToNodes(Seated(None), self._roster.links([node_id]))]
 
     def go(self, node_id: str) -> None:
@@ -75,7 +76,8 @@ class Seats:
 
         The training is complete, unless `is_stopped` says that an operator has ended it.
         """
-        # Seated nodes get `was_spare` too: with it, an agent that waits to start exits with 0.
+        # `was_spare` makes an agent that is still waiting to start its workers exit with 0. So all
+        # nodes get it, also those that have a seat.
         self._end = self._end or RendezvousClosed(why, was_spare=True, is_stopped=is_stopped)
         links = self._roster.links([*self._seat_of, *self._barrier.clear()])
         return [SendToNodes(self._end, links)]
@@ -87,6 +89,8 @@ class Seats:
             return []
         # The node that has waited longest provides `min_nodes`, `max_nodes` and the timeouts.
         spec = self._roster.nodes[next(iter(self._barrier.arrived))].spec
+        # The job has not begun, so `min_nodes` must come together first. Once it has begun, a
+        # single node gets a free seat at once.
         if not self._initial_groups:
             verdict = self._barrier.verdict(spec, now)
             if verdict is Verdict.WAIT:

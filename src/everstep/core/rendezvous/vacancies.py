@@ -1,4 +1,8 @@
-"""Tracks which groups of a job lack nodes, so that an idle node can be sent to one of them."""
+"""Tracks which groups of a job lack nodes, so that an idle node can be sent to one of them.
+
+A node is *idle* if it gets into no rendezvous round of its own group, because that group is full or
+has too few nodes. A group has a *vacancy* while it has too few nodes for a round.
+"""
 
 from typing import NamedTuple
 
@@ -18,7 +22,8 @@ class Vacancies:
 
     def __init__(self) -> None:
         self._by_group: dict[str, _Vacancy] = {}
-        # These groups have nodes, wait for their return, or are closed.
+        # A group is in use if its rendezvous has nodes, is closed, or waits for nodes to come back
+        # after a restart of the lighthouse.
         self._in_use: set[str] = set()
 
     def set_in_use(self, group: str, is_in_use: bool) -> None:
@@ -28,7 +33,11 @@ class Vacancies:
             self._in_use.discard(group)
 
     def open_unused(self, groups: int, nodes: int, now: float) -> None:
-        """Record a vacancy of `nodes` nodes for each unused group numbered below `groups`."""
+        """Record that each unused group from "0" to `groups - 1` lacks `nodes` nodes.
+
+        Two jobs of a scheduler both number their nodes from 0, so both may send a node to group
+        "0", and none to group "1". The vacancy lets one of the two nodes move there.
+        """
         for name in map(str, range(min(groups, NODES_MAX))):
             if name not in self._in_use and name not in self._by_group:
                 self._by_group[name] = _Vacancy(nodes, now)
@@ -44,8 +53,11 @@ class Vacancies:
     def claim(self, group: str, min_age_s: float, now: float) -> str | None:
         """Return the group to which a node waiting in `group` should move, or None if it stays.
 
-        The node belongs in the group that lacks the fewest nodes, which may be its own. Names
-        break a tie. A vacancy counts only once it is `min_age_s` old, so that the node that was
+        The node belongs in the group that lacks the fewest nodes, which may be its own. In a tie,
+        the first name wins. So if groups "0" and "1" each lack one node, a node moves from "1" to
+        "0", and none moves the other way.
+
+        Another group's vacancy counts only once it is `min_age_s` old, so that the node that was
         started for that group has time to arrive.
         """
         candidates = [

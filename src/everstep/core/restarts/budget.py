@@ -1,6 +1,7 @@
 """Decides how often the workers of a node are restarted, and after which pause: `--max-restarts`.
 
 A *start* is one life of a group's workers. To *give up* a group is to restart it no more.
+RestartBudget is for `--max-restarts N`, and AutomaticBudget is for `--max-restarts auto`.
 """
 
 import dataclasses
@@ -10,6 +11,7 @@ import msgspec
 # A process that has committed this many steps has made progress.
 STEPS_OF_PROGRESS = 10
 AUTOMATIC_PAUSE_MAX_S = 1800.0
+# In a series of failures, this many are followed by a restart at once. Later ones get a pause.
 FAILURES_WITHOUT_PAUSE = 1
 # A pause doubles at most this often, so that the power cannot overflow.
 DOUBLINGS_MAX = 30
@@ -30,7 +32,8 @@ class BudgetPolicy:
     quick_s: float = 10.0
     # A start that runs for this long has made progress, whatever its steps.
     progress_s: float = 3600.0
-    # A group is given up after this many starts in a row that got no further. 0 sets no limit.
+    # A group is given up after this many starts in a row that did not get beyond the step at which
+    # an earlier start ended. 0 sets no limit.
     no_progress_max: int = 0
 
     @property
@@ -45,21 +48,22 @@ class Exhausted(msgspec.Struct, frozen=True):
     """The answer of a budget that grants no further restart."""
 
     why: str
+    # This is False only with `--max-restarts 0`. The node's exit code depends on it.
     were_restarts_allowed: bool
 
 
 class RestartBudget:
     """A fixed number of restarts, which all groups of a node share.
 
-    `max_restarts` counts restarts without progress between them. A start has made progress if it
-    ran for `progress_s`, or if one of its processes committed STEPS_OF_PROGRESS steps through
-    Everstep. Progress resets the whole budget. All nodes of a group agree on how many restarts
-    the group has had.
+    A group is given up when it reaches either of two limits.
 
-    Apart from that, a group is given up if `no_progress_max` starts in a row fail without passing
-    the furthest step of an earlier start. Until the group has made its first step, this rule counts
-    only starts that raise the same exception, and none that failed because the lighthouse, a peer
-    or the network was unreachable.
+    `max_restarts` limits the restarts since a start last made progress. A start has made progress
+    if it ran for `progress_s`, or if one of its processes committed STEPS_OF_PROGRESS steps through
+    Everstep. Progress resets the count for all groups of the node.
+
+    `no_progress_max` limits the starts in a row that fail without passing the furthest step of an
+    earlier start. Suppose that each start resumes at step 100, and fails on a bad batch at step
+    150. Its 50 steps reset the first limit every time, so only the second one ends the loop.
 
     The first restart is immediate. If several starts in a row fail within `quick_s`, restarts back
     off exponentially, however large the budget is: a broken node must not spin.
@@ -67,6 +71,7 @@ class RestartBudget:
 
     def __init__(self, policy: BudgetPolicy) -> None:
         self._policy = policy
+        # How often each group has been restarted in all. The nodes of a group agree on this count.
         self._restarts: dict[str, int] = {}
         # How many of each group's restarts came before the last progress, and no longer count.
         self._forgiven_restarts: dict[str, int] = {}
@@ -137,14 +142,16 @@ class RestartBudget:
         return f"restart {self.used} of {self._policy.max_restarts}"
 
     def _check_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
-        """Count a start that got no further, and give the group up after too many in a row."""
+        """Apply the limit `no_progress_max` to a failed start. Return None if it is not reached."""
         furthest_step = self._furthest_step.get(group, 0)
         if reached > furthest_step:
             self._furthest_step[group] = reached
             self._futile_starts[group] = 0
             return None
         if furthest_step == 0:
-            # Before the first step, only starts that raise the same exception in a row are counted.
+            # The group has never made a step, so there is no step to compare with. Count only the
+            # starts in a row that raise the same exception. `raised` is "" if the cause was a
+            # signal, or an unreachable lighthouse or peer. Such a start is never counted.
             if raised != self._last_exception.get(group, ""):
                 self._last_exception[group] = raised
                 self._futile_starts[group] = 0
@@ -170,10 +177,11 @@ class _Failures:
 
     # The last step that the group has committed, in the latest start that committed any.
     reached: int = 0
-    # The failures since a start last ran long enough, or made enough steps, to count as progress.
-    # The failure of that start is the first of them. The pause grows with this number.
+    # The number of failures in the current series. The pause grows with it. A new series begins
+    # with the failure of a start that ran for `progress_s`, or committed STEPS_OF_PROGRESS steps.
     in_series: int = 0
-    # The number of starts in a row after which the job had made no progress.
+    # The number of starts in a row after which the job had made no progress, as AutomaticBudget
+    # defines it. At `no_progress_max`, the group is given up.
     futile_starts: int = 0
     # The latest start has committed a step.
     has_made_steps: bool = False
@@ -182,9 +190,12 @@ class _Failures:
 class AutomaticBudget(RestartBudget):
     """`--max-restarts auto`: a group starts again as long as the job makes progress.
 
-    The job has made progress if the group got further than the last time, or if other groups train
-    on while this one does not get to its first step. After `no_progress_max` starts in a row
-    without either, the group is given up.
+    A failed start counts as progress of the job in either of two cases:
+
+    - It reached a later step than the start before it.
+    - It committed no step at all, but other groups train on (`job_goes_on`).
+
+    After `no_progress_max` starts in a row without progress, the group is given up.
 
     The first restart is immediate. While the group itself makes no progress, the pauses then
     double, up to half an hour: its node may be broken, and may be repaired.
@@ -200,7 +211,8 @@ class AutomaticBudget(RestartBudget):
         del raised
         policy = self._policy
         failures = self._failures.setdefault(group, _Failures())
-        # A script without a Manager counts no steps, so only its running time shows progress.
+        # A script without a Manager counts no steps. So a start without steps has got further if it
+        # has run for long.
         has_run_long = ran_s >= policy.progress_s
         is_further = (reached > failures.reached) if steps else has_run_long
         failures.futile_starts = 0 if is_further else failures.futile_starts + 1
@@ -238,7 +250,7 @@ def make_budget(policy: BudgetPolicy) -> RestartBudget:
 
 
 def _pause(failures: int, first_s: float, longest_s: float) -> float:
-    """Return the pause after this many quick failures in a row."""
+    """Return the pause after this many failures in a row: 0, then `first_s`, then doubling."""
     if failures <= FAILURES_WITHOUT_PAUSE:
         return 0.0
     doublings = min(failures - FAILURES_WITHOUT_PAUSE - 1, DOUBLINGS_MAX)

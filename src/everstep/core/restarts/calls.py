@@ -37,7 +37,10 @@ class Finished(msgspec.Struct, frozen=True, tag="finished"):
 
 
 class StoreAt(msgspec.Struct, frozen=True, tag="store"):
-    """The ranks of this call find each other at this store. Rank 0 sends it to all others."""
+    """The ranks of this call find each other at this store.
+
+    Rank 0 sends this, and it is passed on to all running ranks, including rank 0.
+    """
 
     address: str  # host:port
 
@@ -81,8 +84,9 @@ class _Stage(enum.Enum):
     RUNNING = enum.auto()
     FINISHED = enum.auto()
     ENDING = enum.auto()
-    # Like ENDING, but the rank has sent Failed, or has not left its function in time. If the rank
-    # is lost in this stage, its loss is not recorded as the reason why the call ended.
+    # The drawing shows this stage as part of ENDING. The rank has sent Failed itself, or is being
+    # dropped because it has not left its function in time. If such a rank is lost, that is a result
+    # of the failure, so `lose` does not record it as the reason why the call ended.
     FAILED = enum.auto()
 
 
@@ -103,6 +107,7 @@ class Calls:
 
     def __init__(self, terms: Terms, now: float) -> None:
         self._terms = terms
+        # The stage of each rank. A rank that is lost has no entry.
         self._stages = dict.fromkeys(range(terms.size), _Stage.AWAY)
         self._calls_begun = 0
         # The first failure in the current call, and the rank on which it happened.
@@ -183,6 +188,7 @@ class Calls:
             return []
         self._end_deadline = None
         if len(ready) < self._terms.min_ranks:
+            # Too few ranks are left, so wait for lost ones to come back.
             self._join_deadline = self._join_deadline or now + self._terms.join_timeout_s
             return []
         begin = Begin(self._calls_begun, tuple(ready), self._first_failure, self._culprit)

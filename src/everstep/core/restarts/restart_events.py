@@ -49,7 +49,7 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     steps: int | None = None
     # The job's step number at the worker's last commit, or 0 if that is not known.
     reached: int = 0
-    # The script has left its es.Manager by itself.
+    # The script has left its es.Manager without an error, and its group was not asked to leave.
     is_done: bool = False
     # The script has ended because its group was drained or sent away.
     has_departed: bool = False
@@ -131,7 +131,7 @@ class DrainRequested(msgspec.Struct, frozen=True):
 
 
 class RestartRequested(msgspec.Struct, frozen=True):
-    """The operator wants the group's workers started again, also if the group was given up."""
+    """The operator wants the group's workers started again, even if the group has ended."""
 
     group: str
     why: str
@@ -151,7 +151,10 @@ class EndRequested(msgspec.Struct, frozen=True):
 
 
 class JobGoesOn(msgspec.Struct, frozen=True):
-    """Other groups hold the trained state, so the job goes on after a failure."""
+    """A group has failed, but others hold the trained state. The budget may count that as progress.
+
+    See `job_goes_on` in budget.py.
+    """
 
 
 class JobFinished(msgspec.Struct, frozen=True):
@@ -220,7 +223,7 @@ class CloseGroup(msgspec.Struct, frozen=True):
 
 
 class GroupEnded(msgspec.Struct, frozen=True):
-    """Leave the group's rendezvous, since nothing more will happen in this group on this node."""
+    """The group has ended on this node with this exit code, so leave its rendezvous."""
 
     group: str
     code: int
@@ -243,8 +246,8 @@ class ReportFailure(msgspec.Struct, frozen=True):
     why: str
     # This says what follows, such as "restart 2 of 10".
     then: str
-    # Nonzero if this group has made no step and a restart would fail again. The job then ends with
-    # this exit code, unless another group has committed a step.
+    # An exit code for the whole job, or 0. It is set if this group has made no step, and a restart
+    # would fail in the same way. If another group has committed a step, the job goes on anyway.
     ends_with: int = 0
     is_restarted: bool = False
     is_before_first_step: bool = False

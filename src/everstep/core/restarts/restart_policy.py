@@ -81,7 +81,7 @@ _NO_LIGHTHOUSE_TEXT = "its workers failed, and there is no lighthouse to ask"
 class RestartPolicyName(str, enum.Enum):
     """The policies that say which workers start again when one has failed."""
 
-    # All workers of the world start again, as under torchrun.
+    # All workers of the job start again, as under torchrun.
     ANY_FAILED = "any-failed"
     # All workers start again, but only once fewer than `min_healthy` nodes are free of failures.
     # The lighthouse signals that by ending the rendezvous round.
@@ -113,7 +113,7 @@ class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
     shutdown_timeout_s: float = 30.0
     # If this is set, it replaces `shutdown_timeout_s` when the node is drained.
     drain_timeout_s: float | None = None
-    # Workers that still live this long after Stop.KILL are given up, and their group with them.
+    # If workers still live this long after Stop.KILL, their group ends without waiting for them.
     abandon_after_s: float = 30.0
     # Once a group's workers are gone, it ends if the lighthouse has been unreachable for this long.
     lighthouse_timeout_s: float = 60.0
@@ -146,9 +146,10 @@ class _Group(msgspec.Struct):
     alive: dict[int, None] = {}
     # This many workers have failed before they were told to end.
     failures: int = 0
-    # The most steps that one worker has committed during this start.
+    # `steps` counts the steps that this start has committed, and `reached` is the job's step number
+    # at the last of them, or 0 if unknown. A start that resumes at step 100 and fails after step
+    # 150 has 50 and 150. Both are the maximum over the workers that have ended.
     steps: int = 0
-    # The number of the latest of those steps, counted from the job's first step, or 0 if unknown.
     reached: int = 0
     is_killed: bool = False
     # A worker has ended because the group was drained or sent away.
@@ -160,10 +161,13 @@ class _Group(msgspec.Struct):
     # This is the cause of the last failure that MIN_HEALTHY has let pass without a restart.
     tolerated_failure: str = ""
 
+    # In STOPPING, the workers get SIGKILL at `kill_at`. If they are still there at `abandon_at`,
+    # the group ends without waiting for them.
     kill_at: float | None = None
     abandon_at: float | None = None
     # The group may ask for the next rendezvous round from this instant on.
     pause_until: float = 0.0
+    # When the connection to the lighthouse was lost. It is None while the connection is open.
     link_lost_at: float | None = None
     # The group's rendezvous is closed, so there is no next rendezvous round.
     is_closed: bool = False
@@ -181,7 +185,10 @@ class _Group(msgspec.Struct):
 
     @property
     def has_never_trained(self) -> bool:
-        """Whether the latest start has committed no step, and no earlier start has trained."""
+        """Whether the latest start has committed no step, and no earlier start has trained.
+
+        Running for `quick_s` counts as training only for the earlier starts, not for the latest.
+        """
         has_trained_earlier = self.first_trained_start not in (0, self.start_number)
         return self.steps == 0 and not has_trained_earlier
 
@@ -218,7 +225,7 @@ class RestartMachine:
         elif isinstance(event, JobGoesOn):
             self._budget.job_goes_on()
         elif isinstance(event, JobFinished):
-            # This applies only under `--max-restarts auto`.
+            # Under a fixed `--max-restarts`, a group that pauses starts again all the same.
             self._ends_paused_groups = self._config.budget.is_automatic
         # Events may still come for a group that this node has moved away from. They are ignored.
         elif event.group in self._groups:
@@ -310,7 +317,8 @@ class RestartMachine:
 
     def _on_round_over(self, group: _Group, over: RoundOver, now: float) -> list[RestartAction]:
         if group.stage is GroupStage.RUNNING and group.failures:
-            # MIN_HEALTHY has put off the restart after a failure until now.
+            # Only under MIN_HEALTHY is a group still RUNNING after a failure. The restart was put
+            # off until the round ends, so it is charged to the budget now.
             return self._ask_budget(group, group.tolerated_failure or over.why, now)
         if group.is_in_round:
             return self._restart_for_free(
@@ -326,7 +334,8 @@ class RestartMachine:
         self._note_progress(group, gone, now)
         match group.stage:
             case GroupStage.STOPPING:
-                # A worker's wish not to be started again wins over a restart and over a drain.
+                # The group may be stopping for a restart (`group.code` is None) or for a drain. A
+                # worker that asks not to be started again overrides both with its own exit code.
                 if gone.code in NO_RESTART_CODES and group.code in (None, CODE_DRAINED):
                     assert gone.code is not None
                     group.outcome = _Outcome(gone.code, gone.cause)
@@ -349,6 +358,7 @@ class RestartMachine:
             group.first_trained_start = group.start_number
 
     def _on_clean_exit(self, group: _Group) -> list[RestartAction]:
+        """Finish the group on this node once all its workers have ended without a failure."""
         if group.alive or group.failures:
             return []
         if group.is_closed:
@@ -360,6 +370,7 @@ class RestartMachine:
             group.is_closed = True
             close = CloseGroup(group.name, "its only node has finished")
             return [close, *self._end(group, _SUCCESS)]
+        # The lighthouse closes the rendezvous when the other nodes have finished, too.
         group.stage = GroupStage.FINISHED
         return [ReportHealth(group.name, NodeHealth.FINISHED)]
 
@@ -385,7 +396,9 @@ class RestartMachine:
         # A job without replica groups runs as one group, whose name is "".
         is_replica_group = group.name != ""
         # The budget gives up a group that keeps raising the same exception before its first step. A
-        # script without an es.Manager never reports a step, so its exceptions must not be counted.
+        # script without an es.Manager never reports a step, so it would always seem to be before
+        # its first step. Its exception is therefore not passed on. The script of a replica group
+        # is taken to count steps, even if it has failed before it made its es.Manager.
         counts_steps = is_replica_group or gone.steps is not None
         return self._ask_budget(group, why, now, gone.raised if counts_steps else "")
 
@@ -439,6 +452,7 @@ class RestartMachine:
         if self._is_draining or group.is_last_start or is_ending:
             return []
         self._budget.forgive(group.name)
+        # If the group is PAUSING, the tick that follows this event then ends the pause.
         group.pause_until = 0.0
         actions: list[RestartAction] = [Report(request.why, {"group": group.name})]
         if group.stage is GroupStage.ENDED:
@@ -467,12 +481,16 @@ class RestartMachine:
             [] if is_ending else [Report(request.why, {"group": group.name})]
         )
         actions += self._stop_for_good(group, group.outcome or _Outcome(CODE_OK, request.why), now)
+        # Workers that were stopping already keep their deadline, unless the order has a timeout.
         if not was_stopping or request.within_s is not None:
             self._set_kill_deadline(group, request.within_s, now)
         return actions
 
     def _set_kill_deadline(self, group: _Group, within_s: float | None, now: float) -> None:
-        """Set when stopping workers are killed: within `within_s`, else after `drain_timeout_s`."""
+        """Apply an operator's timeout to workers that were asked to stop, and are not yet killed.
+
+        `within_s` can only bring the kill forward. Without it, `drain_timeout_s` applies if set.
+        """
         if group.kill_at is None:
             return
         if within_s is not None:
@@ -523,6 +541,7 @@ class RestartMachine:
         return [report, *self._restart(group, now)]
 
     def _restart(self, group: _Group, now: float) -> list[RestartAction]:
+        """Stop the workers. Once they are gone, a group without an `outcome` starts again."""
         if group.has_workers_to_stop:
             return self._ask_to_stop(group, now)
         return self._on_all_workers_gone(group, now)
@@ -530,7 +549,10 @@ class RestartMachine:
     def _give_up(
         self, group: _Group, code: int, why: str, then: str, now: float, *, ends_job: bool = False
     ) -> list[RestartAction]:
-        """Tell everybody of the failure, and end the groups that it affects, on all their nodes."""
+        """Tell everybody of the failure, and end the groups that it affects, on all their nodes.
+
+        Both texts go into the log: `why` is the failure, and `then` says why no restart follows.
+        """
         # A nonzero `ends_with` ends the whole job, unless another group has committed a step.
         ends_with = code if ends_job else 0
         actions: list[RestartAction] = [

@@ -1,7 +1,11 @@
-"""Advice for the operator. Options such as `--lighthouse` are inserted into its commands later.
+"""Builds advice for the operator: a text with gaps for options such as `--lighthouse`.
 
-Only the web page or the terminal that shows the advice knows how its reader reaches the lighthouse.
-So advice is a tuple of strings, which the code that shows it joins with the right options.
+The commands in such a text need these options to reach the lighthouse. But only the web page or the
+terminal that shows the text knows their values. So an `Advice` is the text cut into pieces, with a
+gap between any two. The code that shows it joins the pieces with the options:
+
+    pieces   ("run `everstep restart 3 ", "` now")
+    shown    run `everstep restart 3 --lighthouse node0:29400` now
 """
 
 from collections.abc import Sequence
@@ -12,7 +16,10 @@ Advice = tuple[str, ...]
 
 
 def advice(*parts: str | Sequence[str]) -> Advice:
-    """Concatenate strings and other Advice, and keep the places where options will be inserted."""
+    """Concatenate strings and other Advice. This keeps their gaps, and adds none.
+
+    For example, `advice("a", ("b", "c"), "d")` is `("ab", "cd")`.
+    """
     pieces = [""]
     for part in parts:
         first, *rest = [part] if isinstance(part, str) else part
@@ -35,8 +42,8 @@ def as_entries(pieces: Advice) -> dict[str, object]:
 
 def restart_command(job_id: str, group: str) -> Advice:
     """Return the command that restarts `group`. In a job without replica groups, `group` is ""."""
-    # The options go between the two returned strings. That is at the end of the command, unless the
-    # group's name looks like an option, and so has to follow `--`.
+    # The gap is usually at the end of the command. But a group's name that looks like an option has
+    # to follow `--`, and the gap must then come before that.
     if group.startswith("-"):
         return f"{everstep_command('restart', job=job_id)} ", f" {shell_command('--', group)}"
     arguments = [group] if group else []

@@ -30,7 +30,7 @@ SPAN_MIN_S = 600.0
 SAMPLE_S = 30.0
 # Goodput is the fraction of wall time that goes into training.
 GOODPUT_MIN = 0.8
-# LOW_GOODPUT is also raised if the last hour had at most this share of the usual steps.
+# LOW_GOODPUT is also raised if the job made at most this share of its usual speed in the last hour.
 SPEED_SHARE_MIN = 0.55
 RECEIVERS_MAX = 100
 ASKERS_MAX = 10_000
@@ -84,8 +84,9 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     summary: dict[str, Any]
     # The asker polls again after this many seconds.
     again_s: float = ASK_S
-    # The asker's index among the askers. If the lighthouse dies, the asker waits this many hours
-    # before it sends LIGHTHOUSE_GONE, so that they do not all send it at once.
+    # If the lighthouse dies, the asker waits this many hours before it sends LIGHTHOUSE_GONE. The
+    # askers get the turns 0, 1, 2 and so on, so the receiver gets one alarm an hour, not all at
+    # once.
     turn: int = 0
 
 
@@ -127,7 +128,7 @@ class Alarms:
     def __init__(self) -> None:
         self._receivers: dict[str, _Receiver] = BoundedDict(RECEIVERS_MAX)
         self._started_at: float | None = None
-        # The job has not been stepping since this time.
+        # When the job's current standstill began. It is None while the job steps or is finished.
         self._standstill_since: float | None = None
         self._samples: collections.deque[_Sample] = collections.deque()
         self._last_step: int | None = None
@@ -143,6 +144,7 @@ class Alarms:
         alarms = []
         for alarm, occurrences in self._active_alarms(ask, summary):
             unreported = [each for each in occurrences if each not in receiver.reported]
+            # Skip an alarm about one-time events if this receiver has been told of them all.
             if occurrences and not unreported:
                 continue
             # Each cause is reported at most once an hour. ENDED is exempt: it gets no later chance.
@@ -158,6 +160,7 @@ class Alarms:
         return Answer(alarms=tuple(alarms), summary=dict(summary), again_s=again_s, turn=turn)
 
     def _observe(self, summary: Summary) -> None:
+        """Note from the summary whether the job stands still, and sample its goodput and speed."""
         at = summary["at"]
         if summary["started_at"] != self._started_at:
             # The same job was started again. The time between the runs does not count as lost.
@@ -167,6 +170,7 @@ class Alarms:
         if summary["state"] in ("training", "running", "finished"):
             self._standstill_since = None
         elif self._standstill_since is None:
+            # A job is called "stalled" only some time after its last step, so count from that step.
             silence_s = summary["step_s_ago"] if summary["state"] == "stalled" else 0.0
             self._standstill_since = at - (silence_s or 0.0)
         if summary["step_s_ago"] is not None:
@@ -175,12 +179,13 @@ class Alarms:
     def _sample(self, summary: Summary) -> None:
         at = summary["at"]
         if self._last_step is not None:
+            # The job's step goes back when it resumes from a checkpoint. The total never does.
             self._total_steps += max(0, summary["step"] - self._last_step)
         self._last_step = summary["step"]
         samples = self._samples
         if not samples or at >= samples[-1].at + SAMPLE_S:
             training_s = summary["wall_s"] - summary["lost_s"] if summary["wall_s"] else None
-            # A job that has not committed a step of this run yet is still starting up.
+            # Take the first sample only once the job has a speed, so that its start is left out.
             if samples or summary["steps_per_s"]:
                 share = summary["training"] / summary["wanted"] if summary["wanted"] else 1.0
                 samples.append(_Sample(at, training_s, self._total_steps, share))
@@ -227,8 +232,9 @@ class Alarms:
         when = f"in the last {exact_span(min(wall_s, HOUR_S))}"
         if first.training_s is not None and last.training_s is not None:
             goodput = max(0.0, last.training_s - first.training_s) / wall_s
-            # `training_s` leaves out the share of missing groups only if the number of groups was
-            # announced. So cap the goodput at the mean share of the groups that trained.
+            # With 3 of 4 groups, a second should count as 0.75 s of training. But `training_s` is
+            # weighted like that only if the groups were told that there are to be 4. So cap the
+            # goodput at the mean share of the groups that trained.
             goodput = min(goodput, statistics.fmean(sample.group_share for sample in self._samples))
             if goodput < ask.goodput_min:
                 return f"the goodput was {100 * goodput:.0f} % {when}"
@@ -241,7 +247,10 @@ class Alarms:
 
 
 def _given_up_groups(summary: Summary) -> list[_Occurrence]:
-    """Return the failures of the groups that will not come back by themselves."""
+    """Return the failures of the groups that will not come back by themselves.
+
+    Either the group's agent has given it up, or nobody has restarted it for STANDSTILL_S.
+    """
     # If no group is left, the job stands still or ends, which raises another alarm.
     if summary["state"] not in ("training", "running"):
         return []
@@ -262,10 +271,11 @@ def _resumed_title(step: int | None) -> str:
 
 
 def _turn(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
-    """Return the asker's index among the askers that are likely to outlive the lighthouse.
+    """Update the receiver's list of askers, and return this asker's `Answer.turn`.
 
-    Voters come last, because they do not wait for their turn. That leaves turn 0 to another asker,
-    which reports the outage even if no voter survives.
+    The turn is the asker's index in that list. An asker that would die with the lighthouse is not
+    listed. Voters come last, because they report an outage at once, whatever their turn. That
+    leaves turn 0 to another asker, so the outage is reported promptly even if no voter survives.
     """
     askers = receiver.askers
     for asker, last in list(askers.items()):

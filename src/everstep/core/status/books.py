@@ -18,7 +18,7 @@ GROUPS_MAX = 10_000
 class _Group:
     began_at: float
     heard_at: float
-    # The nonce names the process that has reported `current`.
+    # The random id of the group's latest process. `current` is the time that it has reported.
     nonce: str
     current: Spent
     # The total milliseconds of the group's earlier processes, in the order of Account.
@@ -50,7 +50,11 @@ class Books:
         group.heard_at = now
 
     def status(self) -> dict[str, dict[str, float]]:
-        """Return each group's seconds per Account, up to its last heartbeat. `wall_s` sums them."""
+        """Return each group's seconds up to its last heartbeat.
+
+        There is an entry for each Account, such as `training_s`, and `absent_s` for the time
+        without a process. `wall_s` is the sum of them all.
+        """
         return {name: _seconds(group) for name, group in self._groups.items()}
 
 

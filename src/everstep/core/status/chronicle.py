@@ -60,6 +60,7 @@ _STATE_AFTER = {
     EventKind.MEMBER_LEFT: GroupState.LEFT,
     EventKind.RECOVERY_STARTED: GroupState.RECOVERING,
 }
+# A group in one of these states has dropped out of the training.
 _GONE_STATES = (GroupState.FAILED, GroupState.RESTARTING, GroupState.LEFT, GroupState.SILENT)
 
 
@@ -80,7 +81,9 @@ class GroupRecord(msgspec.Struct):
     # What the group's agent does about the failure, such as "restart 2 of 10".
     agent_action: str = ""
     host: str = ""
+    # The path of the failed worker's log on `host`.
     log: str = ""
+    # The worker's traceback, or else the end of its stderr.
     last_words: str = ""
     # The others went on without the group at this step.
     step: int | None = None
@@ -106,7 +109,7 @@ class Incident(msgspec.Struct):
     at: float
     group: str
     cause: str
-    # How the other groups went on.
+    # How the other groups went on, such as "others went on after 40 ms, 0 steps lost".
     went_on: str = ""
     # What the group's agent does about the failure.
     agent_action: str = ""
@@ -180,7 +183,8 @@ class Chronicle:
                 self._rendezvous_closed(event)
             case EventKind.JOB_ENDED:
                 for record in self.groups.values():
-                    # A group that has left with the reason DONE had reached the end of its script.
+                    # The groups that were still there have finished. So has a group that left
+                    # earlier with the reason DONE, since it had reached the end of its script.
                     if record.state not in _GONE_STATES or record.why == DONE:
                         record.enter(GroupState.FINISHED, at)
             case kind if kind in _STATE_AFTER and event.replica_id:
@@ -206,6 +210,7 @@ class Chronicle:
         return record
 
     def _quorum_changed(self, event: JobEvent) -> None:
+        """Note that the groups that have joined now train, and when failed ones were left out."""
         for member in event.joined:
             self._note_training(_group_of(member), event.at)
         if len(event.joined) == NAMES_MAX:
@@ -236,6 +241,7 @@ class Chronicle:
             incident.back_after_s = at - incident.at
 
     def _member_failed(self, event: JobEvent) -> None:
+        """Record a failure as the lighthouse sees it, such as a closed connection or silence."""
         if event.cause is Cause.LEFT:
             return
         why = event.evidence or (event.cause.value if event.cause is not None else "")
@@ -281,15 +287,18 @@ class Chronicle:
             record.since = incident.at
 
     def _rendezvous_completed(self, event: JobEvent) -> None:
+        """Note that the group's nodes have met, and now start their workers."""
         is_replica_group = bool(event.group)
         record = self._record_of(event.group)
         if record.state is not GroupState.TRAINING:
             record.enter(GroupState.STARTING if is_replica_group else GroupState.RUNNING, event.at)
+        # In a job without replica groups, a new round after a failure restarts the whole job.
         if not is_replica_group and event.group in self._open_incidents:
             self.resumed = Resumed(event.at, step=None)
             self._note_return(event.group, event.at)
 
     def _rendezvous_closed(self, event: JobEvent) -> None:
+        """Note the end of a group that is no member. For members, the quorum's events tell it."""
         record = self.groups.get(event.group)
         ended_by_closing = (GroupState.STARTING, GroupState.RUNNING, GroupState.RESTARTING)
         if record is not None and record.state in ended_by_closing:

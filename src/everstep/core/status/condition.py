@@ -1,7 +1,8 @@
 """Works out whether a job is degraded, when it will be done, or how it has ended.
 
-summary.py adds these figures to the summary. `state` keeps the values that programs rely on: a job
-that is slow or lacks groups is still "training", and only `headline` calls it degraded.
+summary.py adds the results to the job's summary. A job is *degraded* if it makes steps, but lacks
+groups, is slow, or fails to write checkpoints. The summary's `state` does not show that, because
+programs rely on its values. Only its `headline` does, such as "DEGRADED: 3 of 4 groups".
 """
 
 from collections.abc import Collection, Mapping
@@ -12,9 +13,10 @@ from everstep.core.status.chronicle import GroupState
 
 # A job that steps at less than this share of its usual speed is degraded.
 DEGRADED_SHARE = 0.67
-# In a job that is degraded anyway, the headline names a speed below this share.
+# If the job lacks groups, and so is degraded anyway, the headline names a speed below this share.
 MENTIONED_SHARE = 0.9
-# A `last_step` this high is ignored. It is a placeholder in a script that stops by epochs or time.
+# `last_step` is the step after which the script's loop will end. A value this high is ignored: it
+# is a placeholder in a script that stops by epochs or by time.
 LAST_STEP_MAX = 10**9
 # The states of a job that makes steps. A job is "running" if its script has no Manager.
 STEPPING = ("training", "running")
@@ -56,7 +58,7 @@ def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[st
 
 
 def _shortfalls(summary: Job, speed_share: float | None) -> list[str]:
-    """Return the ways in which a training job is degraded: missing groups, and low speed."""
+    """Return a phrase for each way in which the job is degraded."""
     lacks_groups = summary["state"] == "training" and summary["training"] < summary["wanted"]
     shortfalls = [f"{summary['training']} of {summary['wanted']} groups"] if lacks_groups else []
     if speed_share is not None and speed_share < (
@@ -73,13 +75,16 @@ def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str,
     agents = job.get("agents", {})
     if agents.get("connected") or summary["training"]:
         return None
+    # If the job was hanging when it was stopped, the reason says where.
     stall = f"; before that, {agents['last_stall']}" if agents.get("last_stall") else ""
     if agents.get("is_stopped"):
         return {"outcome": "stopped", "why": f"an operator has stopped it{stall}"}
-    # This names the group whose agent ended last. The name is "" in a job without replica groups.
+    # The outcome is that of the group whose agent ended last. In a job without replica groups, its
+    # name is "".
     last_group = agents.get("ended_last")
     if last_group is None:
-        # No agent has reported an end, so only the members' reports can show one.
+        # The job had no agents, or the last one went without a report. So only the members' reports
+        # can show an end.
         return {"outcome": "finished", "why": ""} if summary["state"] == "finished" else None
     last = agents["groups"][last_group]
     if last["exit_code"] == CODE_DRAINED:

@@ -3,8 +3,9 @@
 A reader gets every event once and in order. Its *cursor* is the log's id (the *stream*) and the
 number of the last event that it has read. The log cannot continue from a cursor if the reader fell
 too far behind, or if the lighthouse restarted. The reader then gets a RESYNC event with the current
-state, so there is never a silent gap. Events only inform. Members are controlled by messages, such
-as Notice (core/messages.py).
+state, so there is never a silent gap.
+
+Events only inform their readers. The lighthouse controls members by messages (core/messages.py).
 """
 
 import collections
@@ -94,7 +95,7 @@ class EventKind(str, enum.Enum):
     # A recovery has ended, and `outcome` is done, failed or cut-short. The event has its totals.
     RECOVERY_ENDED = "recovery-ended"
 
-    # `rank` of `node` is past its soft deadline, a fraction of the time after which it is hung.
+    # `rank` of `node` may hang: it is past its soft deadline, which comes before the hard one.
     RANK_SUSPECTED = "rank-suspected"
     # A suspected rank has moved on.
     RANK_CLEARED = "rank-cleared"
@@ -120,6 +121,7 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     replica_id: str = ""
     incarnation: int = 0
     quorum_id: str = ""
+    # The id of a failure round or, in an event of a rendezvous, of a rendezvous round.
     round: str = ""
     cause: Cause | None = None
     evidence: str = ""
@@ -131,6 +133,8 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     joined: tuple[str, ...] = ()
     left: tuple[str, ...] = ()
     step: int | None = None
+    # In QUORUM_CHANGED: what the failure round has decided for `step`. In GROUP_FAILED: what the
+    # agent does next, such as "restart 2 of 10".
     action: str = ""
     snapshot: dict[str, object] | None = None
     # An event of a rendezvous is about this group and this node.
@@ -147,7 +151,8 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     waiting: tuple[str, ...] = ()
     # The rank's stacks, or in GROUP_FAILED the worker's traceback or end of stderr. May be cut.
     stacks: str = ""
-    # The fields from here to `outcome` describe a recovery. These donors still serve it.
+    # The fields from here to `outcome` describe a recovery, in which a member fetches the live
+    # state. Its `donors` are the members that are still sending it.
     donors: tuple[str, ...] = ()
     done_bytes: int = 0
     total_bytes: int = 0

@@ -1,6 +1,7 @@
 """Puts a job's summary into sentences, for `everstep status` and `why`, and for notifications.
 
-The summary may come from a lighthouse of release 0.2.0, which lacks the entries of condition.py.
+summary.py builds the summary. Some entries are read with `get` here, because a lighthouse of
+release 0.2.0 does not send them, such as those of condition.py.
 """
 
 from collections.abc import Mapping
@@ -40,6 +41,7 @@ def _failed_save(summary: Summary) -> str:
 
 
 def _progress(summary: Summary) -> list[str]:
+    """Return the parts of the first line: the state, groups, step, speed and time left."""
     words = [summary.get("headline") or summary["state"].upper()]
     # If groups are missing, the headline has their count already, as in "DEGRADED: 3 of 4 groups".
     headline_counts_groups = summary.get("is_degraded") and summary["training"] < summary["wanted"]
@@ -59,6 +61,7 @@ def _progress(summary: Summary) -> list[str]:
 
 
 def _figures(summary: Summary) -> list[str]:
+    """Return the parts of the line with the loss, the last checkpoint and the goodput."""
     figures = []
     if summary["loss"] is not None:
         figures.append(f"loss {float(summary['loss']):.4g}")
@@ -75,7 +78,11 @@ def _figures(summary: Summary) -> list[str]:
 
 
 def _goodput(summary: Summary) -> str:
-    """Format the goodput with absolute times, as a few lost seconds weigh much in a young job."""
+    """Format the *goodput*: the share of the job's time that went into training.
+
+    The lost time is also given as a duration, since a few seconds weigh much in a young job. An
+    example is `goodput 90.0%: 4 s of 40 s lost to failures and waits 10.0%`.
+    """
     lost = [
         f"{why} {100 * part:.1f}%"
         for why, part in summary["lost"].items()
@@ -113,7 +120,8 @@ def of_group(summary: Summary, group: Summary, lighthouse_options: str) -> str:
 
 def _last_failure(summary: Summary, group: Summary) -> str:
     """Describe the failure from which a group has come back."""
-    # The incident also says how the job went on, but the summary has only the newest ones.
+    # Prefer the incident's text, which also says how the job went on. The summary has only the
+    # newest incidents, so fall back to the group's own row.
     failures = (incident for incident in summary["incidents"] if not incident.get("is_ordered"))
     texts = (failure["text"] for failure in failures if failure["group"] == group["name"])
     text = next(texts, f"it failed: {group['failure']}")

@@ -1,7 +1,8 @@
 """How fast a job has stepped with all its groups, as one member has seen it.
 
-A lighthouse that takes over after a node's death only sees the job without that node's group. So
-the members remember the job's usual speed, and their heartbeats carry it.
+Suppose that a node dies with the lighthouse and a group on it. The new lighthouse sees the job only
+without that group, and would take the present speed for the usual one. So the members remember the
+usual speed, and their heartbeats carry it.
 """
 
 import msgspec
@@ -23,7 +24,8 @@ class FullPace(msgspec.Struct, frozen=True, array_like=True):
     def after(self, groups: int, took_s: float) -> "FullPace":
         """Return the totals after one more step, which `groups` groups have made in `took_s`."""
         if groups > self.groups:
-            # This step is not counted, since it includes the start or a join.
+            # The job has more groups than ever, so begin again from zero. This step is not counted,
+            # since its time includes the job's start or a group's join.
             return FullPace(groups)
         if groups < self.groups:
             return self

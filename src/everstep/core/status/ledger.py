@@ -1,9 +1,14 @@
 """Accounts for where wall time goes: training, detecting, reconfiguring, recovering and waiting.
 
-A `Ledger` has the totals of one process, and is part of the member's Stopwatch
-(core/member/stopwatch.py). `JobTime` covers the whole job: after each committed step, the ledger's
-new time is added to it. JobTime is part of the live state and of checkpoints, so it survives all
-restarts. Heartbeats carry both.
+Each of these five is an `Account`. Three classes hold totals:
+
+    Ledger    The running totals of one process, kept by its Stopwatch (core/member/stopwatch.py).
+    Spent     A snapshot of a Ledger.
+    JobTime   The totals of the whole job. After each committed step, a member adds to them what its
+              Ledger has gained. They are part of the live state and of checkpoints, so they survive
+              all restarts.
+
+Heartbeats carry a Spent and a JobTime to the lighthouse.
 """
 
 import enum
@@ -24,7 +29,7 @@ class Account(enum.IntEnum):
     # It knows of the failure, and its step is not decided yet. This covers the failure round,
     # building the new process group, and reducing and voting again.
     RECONFIGURING = 2
-    # It has no state, and enters a quorum or fetches the live state.
+    # Its group has no state yet, and is entering a quorum or fetching the live state.
     RECOVERING = 3
     # It waits for the lighthouse, for enough groups, or for other groups that recover.
     WAITING = 4
@@ -70,9 +75,10 @@ class Ledger(msgspec.Struct):
             self._balance = _Balance(self._totals_at(now), account, now)
 
     def rebook(self, account: Account, since: float, now: float) -> None:
-        """Move the time from `since` until now to `account`.
+        """Move the time from `since` until now to `account`. The current account does not change.
 
-        The time before the last change of account stays where it is.
+        A wait in a collective counts as TRAINING at first. If a failure turns out to be its cause,
+        this moves it to DETECTING. Time before the last `enter` or `rebook` is never moved.
         """
         totals, current, began_at = self._balance
         since = min(max(since, began_at), now)
@@ -96,8 +102,11 @@ class Ledger(msgspec.Struct):
 class JobTime(msgspec.Struct, frozen=True, array_like=True):
     """The seconds since the job's first step, split by what they were spent on.
 
-    While groups are missing, their share of each second counts as missing. The three totals leave
-    out the time in which no group was training, and the time of steps that a restart has lost.
+    A second in which 3 of 4 groups train adds 0.75 s to `training_s`, and 0.25 s to `missing_s`.
+
+    The three totals may add up to less than the wall time. They leave out the time in which no
+    group was training, and the time of steps that a restart has lost. `lost` calls that remainder
+    "restarts of the whole job".
     """
 
     # The Unix time at which the job's first step began. It is 0 until a step has committed.
@@ -111,9 +120,10 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     disturbed_s: Seconds = 0.0
 
     def after(self, before: Spent, current: Spent, share: float, at: float) -> "JobTime":
-        """Return the job's time at `at`, when a member's ledger is at `current`.
+        """Return these totals plus the time between two snapshots of a member's ledger.
 
-        `share` is the fraction of the job's groups that have trained since it was at `before`.
+        `share` is the fraction of the job's groups that have trained in that time. `at` is the Unix
+        time of the second snapshot, `current`.
         """
         total_s = (current.total_ms - before.total_ms) / 1e3
         # This is negative if time that counted as training has been rebooked since.
@@ -129,9 +139,10 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     def taken_over(self, spent: Spent, at: float) -> "JobTime":
         """Return the job's time for a member that loads it at `at`. `spent` is its own ledger.
 
-        If the member's process was already running at `until`, the state has come from a peer that
-        has been waiting since then. The gap from `until` to `at` then counts as disturbed.
-        Otherwise the gap counts as a restart of the whole job.
+        The totals do not cover the gap from `until` to `at`. If the member's process is older than
+        that gap, the totals have come from a living peer, which has been waiting since `until`. The
+        gap then counts as disturbed. Otherwise the gap is added to no total, and so counts as a
+        restart of the whole job.
         """
         gap_s = at - self.until
         was_running = 0 < gap_s < spent.total_ms / 1e3

@@ -2,7 +2,11 @@
 
 Agents report the script and its command, the steps and stalls of scripts without a Manager, and how
 each group has ended. A *stall* is a time in which a node's ranks make no step. NodeBook also tracks
-the links (connections) to each group's agents, to route an operator's orders.
+the links (connections) to each group's agents, to route an operator's orders. An agent has one link
+for each of its groups.
+
+A job may be started again under the same id after all its agents have gone. That begins a new
+*run*, and what was reported of the run before is forgotten.
 """
 
 import collections
@@ -61,15 +65,17 @@ class NodeBook:
         # What the first agent of the job's current run has launched.
         self._first_launch: Launched | None = None
         self._newest_started_at = 0.0
-        # The group of the link that closed last, or None if that link did not report an end.
+        # The group whose link closed last, if its agent had reported the group's end. It is None if
+        # that link closed without such a report, as when the agent is killed.
         self._ended_last: str | None = None
         # The operator has stopped the current run.
         self.is_stopped = False
         # A text about the stall that a group was in when it ended or was stopped, or "".
         self.last_stall = ""
 
-        # The pace (the job's speed) is measured on one group. Each restart counts its steps from 0,
-        # so the steps of earlier starts are added.
+        # The pace (the job's speed) is measured on one group. Its agents count steps from 0 in each
+        # rendezvous round. `_steps` is the count in the round `_round`, and `_earlier_steps` is the
+        # sum over the rounds before it.
         self._pace = Pace()
         self._measured_group: str | None = None
         self._round = ""
@@ -89,7 +95,7 @@ class NodeBook:
             command=tuple(piece[:COMMAND_CHARS_MAX] for piece in spec.launched.command),
         )
         # A new run begins with an agent that started later than all known ones, while no other is
-        # connected. An agent that merely reconnects has an earlier start time.
+        # connected. An agent that merely reconnects is one of the known ones.
         is_new_run = not self._nodes and launched.started_at > self._newest_started_at
         if self._first_launch is None or is_new_run:
             self._begin_run(launched)
@@ -98,6 +104,7 @@ class NodeBook:
             self.last_stall = ""
         self._newest_started_at = max(self._newest_started_at, launched.started_at)
         self._nodes[link] = _Node(group, spec)
+        # The group has an agent again, so forget how it may have ended, and keep only its links.
         known = self._groups.get(group)
         self._groups[group] = _Group(launched, known.links if known is not None else {})
         self._groups[group].links[link] = None
@@ -114,6 +121,7 @@ class NodeBook:
         self._earlier_steps = 0
 
     def heard(self, link: int, news: NodeNews, now: float) -> None:
+        """Note an agent's report: of steps and stalls or, with an exit code, of the group's end."""
         node = self._nodes.get(link)
         group = self._groups.get(node.group) if node is not None else None
         if node is None or group is None:
@@ -126,7 +134,8 @@ class NodeBook:
             return
         if group.ended is None:
             self.last_stall = self._stall_at_end(group) or self.last_stall
-        # Keep the first failed node's reason. The other nodes only report that this node failed.
+        # Keep the first report of a failure, which has the cause. The group's other nodes end only
+        # because of that failure.
         if group.ended is None or group.ended.exit_code == CODE_OK:
             group.ended = NodeNews(exit_code=news.exit_code, why=news.why[:TEXT_CHARS_MAX])
         group.ended_on[node.spec.node_id] = None
@@ -196,8 +205,8 @@ class NodeBook:
     def link_of_hung(self, link: int, now: float) -> tuple[str, int] | None:
         """If this link's group hangs, return its name and the link of the node that is to blame.
 
-        The group hangs if every node with a recent report of steps reports an overdue stall, which
-        is one that has lasted long enough for `--restart-on-hang` to act.
+        The group hangs if all its nodes report a stall that is *overdue*: it has lasted long enough
+        for `--restart-on-hang` to act. Nodes without a recent report of steps are ignored.
         """
         node = self._nodes.get(link)
         if node is None:
@@ -213,6 +222,7 @@ class NodeBook:
         return (node.group, _most_to_blame(stalls)) if stalls else None
 
     def _fresh_news(self, link: int, now: float) -> NodeNews | None:
+        """Return the link's latest report, or None if that has no steps or is too old."""
         node = self._nodes[link]
         return node.news if node.news.steps and now < node.heard_at + NEWS_MAX_AGE_S else None
 
@@ -270,8 +280,9 @@ class NodeBook:
 def _most_to_blame(stalls: dict[int, Stall]) -> int:
     """Return the link of the node that most likely causes the stall.
 
-    Nodes whose ranks only wait for others come last. Among the rest, a busy node comes first, and
-    then the node that is at the line of code with the fewest ranks.
+    A node whose ranks only wait for others is the least likely. Among the rest, a busy node (see
+    `Stall.is_busy`) is the most likely. After that, the line of code with the fewest ranks decides:
+    if 15 ranks are at one line and 1 is at another, the 15 probably wait for that one.
     """
     ranks_at: collections.Counter[str] = collections.Counter()
     for stall in stalls.values():

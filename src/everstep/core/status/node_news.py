@@ -18,7 +18,7 @@ class Launched(msgspec.Struct, frozen=True, kw_only=True):
     # This is the script with its arguments, as a shell reads them.
     script: str
     # The shell command that starts the group again. If it has two parts, options such as
-    # `--lighthouse` can be inserted between them.
+    # `--lighthouse` can be inserted between them (advice.py).
     command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=2)]
     # The agent began at this Unix time.
     started_at: Seconds = 0.0
@@ -30,13 +30,14 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True):
     for_s: Seconds
     # This says where the ranks are: "rank 1 hangs at train.py:17; rank 0 waits at train.py:19".
     where: str
-    # The first line of code that `where` names, and the number of ranks at that line. `line` is ""
-    # if those ranks only wait for others.
+    # The line of code at which this node's ranks most likely hold the others up, and the number of
+    # ranks there. `line` is "" if all its stalled ranks only wait for others.
     line: str = ""
     ranks: int = 0
     # A rank still moves through its code, or reads or writes, as in a validation or an upload.
     is_busy: bool = False
-    # If this were the only node, `--restart-on-hang` would act now.
+    # The stall has lasted long enough for `--restart-on-hang`, judging by this node alone. The
+    # lighthouse checks whether the group's other nodes agree (node_book.py).
     is_overdue: bool = False
     stacks: str = ""
 

@@ -36,18 +36,20 @@ class RecoveryBook:
     def heard(self, member: MemberId, report: RecoveryReport | None) -> list[Effect]:
         """Note the report that a heartbeat carries, and return its events. This is O(1).
 
-        While steps go well there is no report, and nothing is done.
+        While steps go well, `report` is None. That makes no event, unless a recovery was under way.
         """
         if report is None:
             return self.gone(member, "the member no longer reports this recovery")
         out: list[Effect] = []
         before = self._reports.get(member)
+        # A report's `quorum_id` tells which of the member's recoveries it is about.
         if before is None or report.quorum_id > before.quorum_id:
             out += self.gone(member, "the member began another recovery")
             out.append(_recovery_event(EventKind.RECOVERY_STARTED, member, report))
             # This is a new recovery, so its counters are compared with zero.
             before = RecoveryReport(quorum_id=report.quorum_id, step=report.step)
         elif report.quorum_id < before.quorum_id or before.outcome is not RecoveryOutcome.FETCHING:
+            # The report is about an older recovery, or about one whose end is known already.
             return []
         self._reports[member] = report
         for name, kind in COUNTER_EVENTS:
@@ -150,7 +152,7 @@ def _row(peer: Peer, peer_state: str, now: float) -> dict[str, object]:
         "connected": peer.link is not None,
         "heard_s_ago": round(max(0.0, now - peer.heard_at), 3),
         "step": beat.step,
-        # This counts only the steps that this process has committed.
+        # "step" is the job's step number. "steps" counts only what this process has committed.
         "steps": beat.steps,
         "holds_state": peer.holds_state,
         "phase": Phase(beat.phase).name.lower(),

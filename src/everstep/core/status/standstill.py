@@ -40,7 +40,8 @@ def of_group(
             **as_entries(advice("unless that is a long validation or upload, ", remedy)),
             "stacks": stall["stacks"],
         }
-    # The rest is about a group that runs its script, but does not train with the others yet.
+    # No agent reports a hang. That leaves one case: a group that does not train with the others
+    # yet, because its script is still computing.
     is_outside = record.state in (GroupState.WAITING, GroupState.STARTING, GroupState.RECOVERING)
     if member is None or not is_outside or member["activity"] != "computing":
         return {}
@@ -57,7 +58,11 @@ def of_group(
 
 
 def who_holds_up(job: Job) -> str:
-    """Return a clause that names the group which holds up a stalled job, or "" if none is known."""
+    """Return a clause that names the group which holds up a stalled job, or "" if none is known.
+
+    The culprit is the first member that is not waiting for others. An example of the clause is
+    ": the others wait for group 2 at train.py:17".
+    """
     members = _members(job)
     busy = [row for row in members if row["activity"] != "waiting"]
     if not busy:
@@ -69,6 +74,7 @@ def who_holds_up(job: Job) -> str:
         where += f" (in {culprit['section']})"
     if len(busy) < len(members):
         return f": the others wait for group {name}{where}"
+    # No member waits, so none is to blame. Say only where the first one is.
     return f": group {name} is{where}" if culprit.get("place") else ""
 
 
@@ -92,17 +98,21 @@ def of_plain_job(job: Job) -> tuple[str, str]:
 
 
 def is_busy(state: str, job: Job) -> bool:
-    """Return whether the job may be without steps on purpose: it starts, validates or saves."""
+    """Return whether the job may be without steps on purpose: it starts, validates or saves.
+
+    `state` is the job's state in its summary. alarms.py waits longer before it reports a busy job.
+    """
     if state == "starting":
         return True
     if state == "waiting":
         members_report_steps = job["pace"]["step_s_ago"] is not None
         agents_report_steps = bool(job.get("agents", {}).get("pace"))
         has_begun = members_report_steps or agents_report_steps
-        # "missed" lists the absent groups that the job waits for.
+        # A wait before the first step is part of the start, unless the job waits for absent groups
+        # that may hold its state. "missed" lists those.
         return not has_begun and not job["missed"]
     if state == "not training":
-        # Nobody has come yet.
+        # The job is busy only if no agent or member has come yet, so that it is still starting.
         return not job.get("agents", {}).get("groups") and job["pace"]["step_s_ago"] is None
     if any(stall["is_busy"] for stall in _stalls(job)):
         return True

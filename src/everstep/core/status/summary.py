@@ -3,9 +3,13 @@
 Does it train, how fast, who is missing, why, and what happens next? The web page and the commands
 `everstep status`, `top` and `why` show this summary and nothing else, so they never disagree.
 
-The *chronicle* has a record for each group, built from the events. The raw status is `job`, and
-three of its entries need explaining:
+The summary has two sources. The *chronicle* (chronicle.py) has a record for each group, built from
+the events. The raw status, called `job` here, is the lighthouse's present state. These of its
+entries need explaining:
 
+    members   a row for each process that has connected, whether or not it is in the quorum
+    agents    what the agents have reported (node_book.py)
+    pace      the job's step, speed, loss and checkpoints (core/lighthouse/pace.py)
     missed    the absent groups that the job waits for, because they may hold its state
     waits     a text that says what the job is waiting for, or ""
     choice    a text that asks the operator which of several rival states to keep, or ""
@@ -69,7 +73,8 @@ def summary(
             restart = restart_command(job_id, record.name) if report.get("can_restart") else None
             row |= standstill.of_group(record, member, report, restart, at)
         rows.append(row)
-    # Groups in these states do not count as wanted. RUNNING workers belong to no replica group.
+    # `training` and `wanted` are the numbers in "3 of 4 groups". A group that has left or finished
+    # is no longer wanted, and RUNNING workers have no Manager, so they never count as training.
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
@@ -145,8 +150,8 @@ def _agent_report(job: Job, name: str) -> Job:
 def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
     """Return the groups' records.
 
-    The group "" stands for a job without replica groups. It is left out if its nodes have since
-    become replica groups.
+    The group "" stands for a job without replica groups. If its nodes have since become replica
+    groups, it remains as a FINISHED record beside theirs, and is left out here.
     """
     records = list(chronicle.groups.values())
     if len(records) == 1:
@@ -155,7 +160,11 @@ def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
 
 
 def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, GroupState]:
-    """Return the groups' states from the raw status, where they should override the events."""
+    """Return the groups' states from the raw status, where they should override the events.
+
+    `present` has the rows of the connected groups, by name. Each loop below overrides the loops
+    before it. A state of None means that the events' state is kept.
+    """
     missed = dict.fromkeys(row["group"] for row in job["missed"])
     states: dict[str, GroupState | None] = {}
     for name in missed:
@@ -177,9 +186,11 @@ def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, Gro
 def _state_by_agents(report: Job, by_events: GroupState) -> GroupState | None:
     """Return a group's state by its agents' reports, or None to keep the state `by_events`."""
     if report["exit_code"] is None:
-        # If agents see steps but the events show none, the script has no Manager.
+        # The group has not ended. If its agents see steps while the events say that it is still
+        # starting, its script has no Manager.
         lacks_manager = report["step"] is not None and by_events is GroupState.STARTING
         return GroupState.RUNNING if lacks_manager else None
+    # The group has ended. Its exit code decides how, unless the events have told that already.
     if by_events in (GroupState.FINISHED, GroupState.LEFT, GroupState.FAILED):
         return None
     return GroupState.LEFT if report["exit_code"] in (CODE_OK, CODE_DRAINED) else GroupState.FAILED
@@ -194,6 +205,7 @@ def _missed_group_entries(
         "since": round(at - missed["for_s"], 3),
         "why": f"{why} ({record.failure})" if record.failure else why,
     }
+    # If the lighthouse itself has only just begun, a group's silence proves nothing yet.
     if job.get("has_just_begun") and record.state is GroupState.SILENT:
         row |= {"state": "expected", "why": "it has not reached the new lighthouse yet"}
     if record.state is not GroupState.RESTARTING:
@@ -326,15 +338,19 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
         return None
     has_agent_decided = bool(record.agent_action)
     if not has_agent_decided:
+        # `_what_next` has the advice if the group's command is unknown (no agent has reported), or
+        # if an agent is still there to decide.
         if not report or _has_agent(record, job):
             return None
         gone = "no `everstep run` looks after it: if nothing else starts it again, run this"
         return advice(gone, " on its node or on another: `", report["command"], "`")
+    # The agent has decided, and the group is FAILED instead of RESTARTING. So it was given up.
     options = option_words(rdzv_id=job_id, replica_group_id=record.name)
     command = report.get("command") or ("everstep run ", f" {options} SCRIPT")
     then: Advice = ("Then",)
     if report.get("can_restart"):
         then = advice("Then run `", restart_command(job_id, record.name), "`. Or")
+    # The wait of a minute is for the group's rendezvous, which stays closed for `closed_kept_s`.
     return advice(
         f"`everstep run` does not start it again ({record.agent_action}). Fix the cause. ",
         then,
