@@ -95,7 +95,7 @@ class NodeExcluded(EverstepError):
 
 
 class NodeEvicted(EverstepError):
-    """Unused since release 0.2.0. A node that was silent is now told that its round is over."""
+    """Nothing raises this. A node that was silent is told that its round is over instead."""
 
 
 class NodeNeededElsewhere(EverstepError):

@@ -40,14 +40,19 @@ class Timekeeper:
     # ---- what the engine does
 
     def mark(self, activity: Activity) -> None:
-        """Note that another activity begins."""
+        """Note that the thread begins another activity, such as COMPUTING or WAITING.
+
+        The activity says what the thread does now. Heartbeats and the rank monitor report it.
+        """
         self._stopwatch.mark(activity, time.monotonic())
         self._phases.mark(activity)
 
     def book(self, move: Move) -> None:
-        """Charge the coming time to the account for `move`, such as a reduction or a recovery.
+        """Choose the account to which the time from now on is added.
 
-        Call this under `Presence.changed`, the lock of the member's state machine.
+        The account follows from `move`: what the member's state machine tells the thread to do
+        next, such as a reduction or a recovery. Call this under `Presence.changed`, that machine's
+        lock.
         """
         self._replica.book(move, time.monotonic())
 
@@ -76,7 +81,7 @@ class Timekeeper:
 
     @contextlib.contextmanager
     def script_section(self, name: str) -> Iterator[None]:
-        """Open a `section` for `Manager.section`, which the rank monitor sees too."""
+        """Do what `section` does, and tell the rank monitor too. `Manager.section` uses this."""
         with self._phases.section(name), self.section(name):
             yield
 

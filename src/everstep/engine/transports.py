@@ -1,18 +1,18 @@
 """Sends the training state to a joiner over a process group, and picks a Manager's transport.
 
 A *transport* moves the state from a *donor*, a member that has it, to a joiner. The state travels
-in *chunks* of bytes, and a *manifest* describes its structure. In this file's transport, one donor
-and one joiner form a Gloo group of their own, and send these messages in order:
+in *chunks* of bytes, and a *manifest* describes its structure. The donor reads the chunks from a
+`Snapshot` of its state, and the joiner writes them into an `Arrival`. A chunk that the joiner has
+already, such as one of frozen weights, is not sent.
+
+In this file's transport, one donor and one joiner form a Gloo group of their own, and send these
+messages in order:
 
     both     a proof that they know the job token (an HMAC)
     donor    the size of its manifest, and then the manifest
-    joiner   for each chunk, the xxh3_64 of its own copy, or zeros if it evidently lacks the chunk
+    joiner   for each chunk, the digest (xxh3_64) of its own copy, or zeros if that is surely wrong
     donor    a byte for each chunk that says whether the chunk will be sent
-    donor    each of those chunks, with its xxh3_64
-
-Chunks pass through staging buffers at both ends. So nothing writes to the joiner's tensors after
-a fetch has ended, whether it succeeded or not. A GPU's tensors are copied to the host on a separate
-stream, while training goes on (recovery/snapshot.py).
+    donor    each of those chunks, with its digest
 """
 
 import itertools
@@ -140,6 +140,7 @@ class _Pair:
 
     def send(self, buffer: bytearray) -> Work:
         """Begin to send the buffer. Do not change it until the work has been waited for."""
+        # In a group of two ranks, a broadcast is a message to the other one.
         return self.group.broadcast(_as_tensor(buffer), self._rank)
 
     def receive(self, size: int) -> tuple[bytearray, Work]:
@@ -188,9 +189,12 @@ def _send_chunks(pair: _Pair, snapshot: Snapshot) -> None:
     pair.send(is_sent).wait()
     in_flight = deque[Work]()
     for index in itertools.compress(range(snapshot.chunk_count), is_sent):
+        # This copies the chunk. A GPU's tensors are copied to the host on a separate stream, while
+        # training goes on (recovery/snapshot.py).
         chunk = b"".join(snapshot.chunk(index))
         buffer = bytearray().join([chunk, digest_of([memoryview(chunk)])])
-        # This check must follow the copy: the memory of a revoked snapshot may have changed.
+        # This check must follow the copy. If the snapshot is not revoked even now, no tensor has
+        # changed during the copy.
         _check_not_revoked(snapshot)
         in_flight.append(pair.send(buffer))
         if len(in_flight) > CHUNKS_IN_FLIGHT:
@@ -259,6 +263,8 @@ class GroupFetch:
                 # The donor has found that this joiner's own copy of the chunk has the right digest.
                 arrival.verified(index)
                 continue
+            # Gloo receives into a buffer, and never straight into the joiner's tensors. So a
+            # receive that is still pending when the fetch ends cannot overwrite them later.
             buffer, work = self._pair.receive(arrival.chunks.size(index) + DIGEST_BYTES)
             in_flight.append((index, buffer, work))
             if len(in_flight) > CHUNKS_IN_FLIGHT:

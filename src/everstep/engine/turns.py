@@ -41,18 +41,19 @@ class Turns:
         self._first_turn = ANY_OPTIMIZER
         # The letters of the last steps, with the oldest one first.
         self._recent_turns = ""
-        # The steps since the beginning of the first iteration.
+        # The steps since the beginning of the first iteration. An iteration ends whenever this is a
+        # multiple of its length. `take` lowers the count if the script changes its order.
         self._step_count = 0
         # How many steps an iteration has, or 0 while that is not known.
         self._iteration_length = 0
 
     def add(self, optimizer: str) -> str:
-        """Return the letter for this name. An optimizer that is made anew keeps its letter."""
+        """Return the optimizer's letter. A new optimizer with an old name gets the old letter."""
         next_letter = chr(ord(FIRST_OPTIMIZER) + len(self._letter_of))
         return self._letter_of.setdefault(optimizer, next_letter)
 
     def take(self, letter: str) -> None:
-        """Note whose turn the step at hand is."""
+        """Note whose turn the current step is. The engine calls this before each vote."""
         if self._step_count == 0:
             self._first_turn = letter
         self._recent_turns = (self._recent_turns + letter)[-STEPS_KEPT:]
@@ -64,7 +65,9 @@ class Turns:
             if self._first_turn == ANY_OPTIMIZER:
                 self._first_turn = begins_with
             elif begins_with not in (self._first_turn, ANY_OPTIMIZER):
-                # The script has changed its order. Look for the iteration's end one step later.
+                # The script has changed its order. Suppose that iterations begin with "A", and the
+                # count now puts an end behind "BA". That is the middle of an iteration "AB". So
+                # this step is not counted, and the next step is checked as the end instead.
                 self._step_count -= 1
 
     def ends_iteration(self) -> bool:
@@ -77,11 +80,14 @@ class Turns:
         has_other_steps = bool(known_letters & {BY_SCRIPT, ONLY_REDUCTIONS})
         has_one_optimizer = len(self._letter_of) < 2 and not has_other_steps
         if has_one_optimizer or known_letters == {BY_SCRIPT}:
-            # Every step ends an iteration, except a skipped step. A skipped step may really be a
-            # zero_grad() between two backward passes, with the weights temporarily changed.
+            # There is only one kind of step, so each ends an iteration. The exception is a step
+            # that seems skipped. Sharpness-aware minimisation, for example, calls backward(),
+            # changes the weights temporarily, and calls zero_grad() and backward() again. The first
+            # pass then looks like a skipped step, but no joiner may copy the weights after it.
             return not self._recent_turns.endswith(ANY_OPTIMIZER)
         if len(known_letters) < 2:
-            # Another optimizer may still take its turn, unless none has in STEPS_KEPT steps.
+            # Only one kind of step has been seen, but another may still come, as "B" does after
+            # "AAAAA". After STEPS_KEPT steps, stop expecting it, so that joiners can get in.
             return len(self._recent_turns) == STEPS_KEPT
         return self._is_at_boundary
 
@@ -90,7 +96,10 @@ class Turns:
         return self._iteration_length > 0 and self._step_count % self._iteration_length == 0
 
     def _find_length(self) -> int:
-        """Return the length of the shortest sequence that repeats at least twice, or 0."""
+        """Return the length of the shortest sequence that the letters repeat, or 0 if none does.
+
+        The sequence has at least two letters, and must have come at least twice: "AABAAB" gives 3.
+        """
         from_first_known = self._recent_turns.lstrip(ANY_OPTIMIZER)
         for turns in (from_first_known, from_first_known[-STEPS_RECENT:]):
             for length in range(2, len(turns) // 2 + 1):

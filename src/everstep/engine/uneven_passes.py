@@ -2,7 +2,8 @@
 
 Without `no_sync()` each pass is reduced, and some loops make more passes in some steps: at the end
 of an epoch, or for a penalty in every third step. A restarted group counts its batches from zero
-again. So its extra passes fall into different steps than those of the other groups.
+again. So its extra passes fall into different steps than those of the other groups, and no other
+group would take part in their reductions.
 
 Therefore, once any step has had several passes of one module, each member announces every pass, and
 also announces that it has made its last. Loops with one pass per step never pay for announcements.
@@ -81,7 +82,8 @@ class _Step:
     is_closed: bool = False
     # This member's gradients from before it filled in, by the index of the module.
     own_gradients: dict[int, list[torch.Tensor | None]] = dataclasses.field(default_factory=dict)
-    # While this is set, it replaces the weight of this member's batches.
+    # How much this member's gradients count in the average of a pass that `close` makes: 0 or 1.
+    # It is None during the script's own passes, which count with the weight of their batches.
     weight: int | None = None
 
 
@@ -102,6 +104,7 @@ class UnevenPasses:
         # commits, and joiners take it over with the state.
         self.are_announced = False
         # Two numbers: how many members the history's first step had, and their highest incarnation.
+        # A group that leaves lowers the count, and one that starts later has a higher incarnation.
         # Joiners take them over. The list is empty before that step.
         self.first_members: list[int] = []
         self._step = _Step()
@@ -129,7 +132,12 @@ class UnevenPasses:
             self._announce(numbers, waits=False)
 
     def close(self, *, holds_state: bool) -> None:
-        """Take part in the passes that other members still make. Call this before the vote."""
+        """Take part in the passes that other members still make. Call this before the vote.
+
+        This member keeps announcing that it has made its last pass. Each such announcement is
+        reduced with another member's next one. If the maximum names a module, somebody makes one
+        more pass of it, and this member fills in. If the maximum is 0, all have made their last.
+        """
         step = self._step
         if not self.are_announced or step.is_closed:
             return
@@ -137,7 +145,8 @@ class UnevenPasses:
         for module in modules:
             module.end_open_pass()
         step.is_closed = True
-        # A member without the job's state has useless gradients, so it must never have most passes.
+        # In the end, all take the gradients of the members with the most passes. A member without
+        # the job's state has useless gradients, so it reports -1 passes, and is never among those.
         own_passes = step.own_passes if holds_state else -1
         while True:
             numbers = self._announcement(own_passes)
@@ -147,6 +156,7 @@ class UnevenPasses:
                 break
             self._fill_in(int(numbers[_MODULE]) - 1)
         has_most_passes = own_passes == int(numbers[_OWN_PASSES])
+        # After the MAX, a module's flag is set if any member has filled in for that module.
         for index, is_uneven in enumerate(numbers[_FILLED_IN_FLAGS:].tolist()):
             if is_uneven:
                 self._take_over_gradients(index, is_source=has_most_passes)
@@ -156,6 +166,10 @@ class UnevenPasses:
         return torch.tensor([0, own_passes, *has_filled_in], dtype=torch.int64, device="cpu")
 
     def _fill_in(self, index: int) -> None:
+        """Take part in another member's pass of this module, and contribute nothing to it.
+
+        This member's own gradients are set aside until `_take_over_gradients` puts them back.
+        """
         module = self._modules()[index]
         gradients = [parameter.grad for parameter in module.parameters()]
         self._step.own_gradients.setdefault(index, gradients)
@@ -170,6 +184,7 @@ class UnevenPasses:
             own = self._step.own_gradients[index]
             for parameter, gradient in zip(module.parameters(), own, strict=True):
                 parameter.grad = gradient
+        # This is one more average, in which the sources have the weight 1 and all others 0.
         self._make_pass(module, weight=int(is_source))
 
     def _make_pass(self, module: Passes, weight: int) -> None:

@@ -1,8 +1,9 @@
 """The numbers that the members exchange in a vote, and what their minimum means.
 
 The *vote* decides whether a step commits. It is one reduction with MIN over all members. Most
-values are sent twice, as x and as -x. That yields both the minimum and the maximum of x, so every
-member learns whether all members sent the same value.
+values are sent twice, as x and as -x. That yields both the minimum and the maximum of x: if two
+members have x = 5 and x = 7, the results are 5 and -7. So every member learns whether all members
+sent the same value.
 """
 
 from collections.abc import Sequence
@@ -32,7 +33,8 @@ class VoteNumbers(NamedTuple):
     # A digest of the optimizers' settings.
     settings: int
     negated_settings: int
-    # A digest of a part of the weights. A member with no digest sends numbers above any digest.
+    # A digest of a part of the weights. A member that has no digest fills both fields with a number
+    # above any digest, so that the minimum comes from the other members.
     weights: int
     negated_weights: int
 
@@ -57,7 +59,8 @@ def decode_vote(
 ) -> VoteEnded:
     """Return how the vote has ended, from the minimum of all members' numbers.
 
-    `standings` is either empty, or says for each member how far it is in taking over the state.
+    `standings` says for each member, by rank, how far it is in taking over the state. It is empty
+    unless the quorum has partial members.
     """
     least = VoteNumbers._make(minimum)
     are_settings_equal = are_equal(least.settings, least.negated_settings)

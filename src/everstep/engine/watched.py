@@ -25,14 +25,15 @@ from everstep.recovery.snapshot import memory_of
 
 # Scripts change these settings of an optimizer while they train.
 _CHANGEABLE_SETTINGS = ("lr", "weight_decay", "momentum", "betas")
-# A small model is divided into fewer parts, each of about this size. Reading one takes 5 us.
+# A model is divided into `parts_max` parts, unless those would be smaller than this. It then gets
+# fewer parts, each of about this size. Reading such a part takes 5 us.
 PART_BYTES_MIN = 64 << 10
 
 
 def local_values(parameter: Tensor) -> Tensor | None:
     """Return this rank's values of the parameter, or None if it has none.
 
-    It has none if it is on "meta", uninitialised or empty, or if its memory was taken away.
+    It has none if it is on "meta", uninitialised or empty, or if its storage has been freed.
     """
     if torch.nn.parameter.is_lazy(parameter):
         return None
@@ -59,6 +60,8 @@ def is_dense(values: Tensor) -> bool:
 
     They may do so in any order, such as channels_last.
     """
+    # In ascending order, each stride must be the product of the sizes before it. A dimension of
+    # size 1 may have any stride.
     expected = 1
     for stride, size in sorted(zip(values.stride(), values.shape, strict=True)):
         if size != 1:
@@ -77,11 +80,14 @@ class Piece:
         self._parameter = parameter
         self._byte_range = byte_range
         self._address = values.data_ptr()
+        # The size of all of `values` in bytes, and not only of this piece.
         self._size = size
         self._is_plain = not is_sharded(parameter)
         self.device = values.device
         self.is_on_host = is_on_host
-        # This keeps the memory alive, so that it can be read whatever becomes of the parameter.
+        # On the host, this is a lasting view of the bytes. It keeps the memory alive, so it
+        # is safe to read even after the script has replaced the parameter's data. Values with gaps
+        # have no such view, and are copied each time.
         self._memory = memory_of(self.read()) if self.is_on_host and is_dense(values) else None
 
     def is_current(self) -> bool:
@@ -131,8 +137,9 @@ class Layout:
 
     def __init__(self, watched: Sequence[Watched], parts_max: int, host: str) -> None:
         self.watched = tuple(watched)
-        # These texts and their digest are equal on members that compare the same parts. The first
-        # says that all weights are compared within `parts_max` steps.
+        # These texts describe the layout. The first has `parts_max`, the number of steps within
+        # which all weights are compared, and each further one describes a parameter. Members with
+        # the same layout have the same texts, and the same digest of them.
         self.texts = (f"within={parts_max}", *map(str, watched))
         self.digest = xxhash.xxh3_64_intdigest("\n".join(self.texts).encode())
         self._values = [local_values(each.parameter) for each in watched]
@@ -173,7 +180,10 @@ class Layout:
         return [index for index, _, _ in self._ranges(part)]
 
     def is_current(self, part: int) -> bool:
-        """Return whether the part's memory has not moved, and no empty parameter has got values."""
+        """Return whether this layout can still be used to read the part.
+
+        It cannot if the part's memory has moved, or if a parameter that had no values has some now.
+        """
         has_grown = self._empty_parameters and any(
             local_values(parameter) is not None for parameter in self._empty_parameters
         )
@@ -203,7 +213,8 @@ class Layout:
 class WatchedParameters:
     """The parameters of the watched modules and optimizers, each of them once.
 
-    They are found anew whenever one was added, removed or replaced.
+    They are collected again whenever one was added, removed or replaced. This class also reads and
+    sets the optimizers' settings, such as the learning rate, which the members compare too.
     """
 
     def __init__(self, parts_max: int, host: str) -> None:
@@ -215,7 +226,9 @@ class WatchedParameters:
         self._host = host
         self._modules: dict[str, torch.nn.Module] = {}
         self._optimizers: dict[str, torch.optim.Optimizer] = {}
-        # The modules' own live dicts of parameters and of children, collected with the last layout.
+        # The next two fields let `layout` notice a change without walking through the modules.
+        # These are the very dicts in which torch keeps each module's parameters and children. So a
+        # parameter that the script adds or replaces shows up in them.
         self._tables: list[Mapping[str, object]] = []
         # The objects in `_tables` and in the optimizers' groups when the layout was made.
         self._objects_at_layout: list[object] = []
@@ -294,7 +307,7 @@ class WatchedParameters:
         return self.look_again()
 
     def look_again(self) -> Layout:
-        """Find all parameters anew, and return their new layout."""
+        """Collect all parameters again, and return their new layout."""
         self._tables = [table for module in self._modules.values() for table in tables_of(module)]
         self._objects_at_layout = self._current_objects()
         found: dict[int, Watched] = {}
@@ -393,14 +406,17 @@ def sum_of(blocks: Sequence[Tensor]) -> Tensor:
     total = torch.zeros((), dtype=torch.int64, device=blocks[0].device)
     for batch in in_batches(blocks, BATCH_BYTES):
         size = sum(block.numel() for block in batch)
+        # Zeros fill up the last row.
         padding = batch[0].new_zeros(-size % (_COLUMNS * _WORD_BYTES))
         words = torch.cat([*batch, padding]).view(torch.int32).view(-1, _COLUMNS)
         weights = _checksum_weights(words.device)
         rows = (words.sum(1, dtype=torch.int64) * weights[: len(words)]).sum()
         columns = (words.sum(0, dtype=torch.int64) * weights[:_COLUMNS]).sum()
-        # Each word is multiplied by (2 * row weight + column weight), an odd number. So changing
-        # one word never adds a multiple of 2**64, which would be lost in the overflow.
-        # The factor 3 makes the order of the batches matter, and is odd for the same reason.
+        # The sum wraps around at 2**64, so a change by a multiple of 2**64 would go unnoticed. A
+        # word changes by less than 2**32, and that times an odd number is never such a multiple.
+        # So each word needs an odd factor. All weights are odd, and `rows * 2` makes the word's
+        # factor (2 * row weight + column weight), which is odd too.
+        # `total * 3` makes the order of the batches matter, and keeps the earlier factors odd.
         total = total * 3 + rows * 2 + columns
     return total
 

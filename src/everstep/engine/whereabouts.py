@@ -14,7 +14,10 @@ PLACE_AFTER_S = 2.0
 
 
 def with_whereabouts(beat: Heartbeat, final_step: int) -> Heartbeat:
-    """Return the heartbeat with `last_step` and the script's line. Any thread may call this."""
+    """Return the heartbeat with the script's line and `final_step`. Any thread may call this.
+
+    `final_step` is the step at which the training is to end, or 0 if that is not known.
+    """
     is_lingering = beat.activity in SCRIPT_ACTIVITIES and beat.activity_s >= PLACE_AFTER_S
     return msgspec.structs.replace(
         beat, last_step=final_step, place=_script_line() if is_lingering else ""

@@ -17,7 +17,7 @@ from everstep.errors import ConfigError
 class Reducer(Passes, Protocol):
     """Averages one module's gradients. reducer.py has the only implementation."""
 
-    # A forward pass has trained the module since the last vote.
+    # Whether the module has made a forward pass for training since the last vote.
     is_used: bool
 
     def averages(self, parameter: torch.Tensor) -> bool:
@@ -60,7 +60,7 @@ class WrappedModules:
 
     @property
     def are_used(self) -> bool:
-        """Whether a forward pass has trained any of them since the last vote."""
+        """Whether any module has made a forward pass for training since the last vote."""
         return any(reducer.is_used for reducer in self._reducers.values())
 
     @property
@@ -79,7 +79,9 @@ class WrappedModules:
             reducer.flush()
 
     def step_decided(self, *, keeps_buffers: bool) -> None:
-        # An update that the script has skipped keeps its buffers too, so it is passed as committed.
+        """Keep the modules' buffers, or restore the values that they had before the step."""
+        # The reducers call this argument `is_committed`. But it is also True if the script itself
+        # has skipped the update, as a GradScaler does.
         for reducer in self._reducers.values():
             reducer.step_decided(keeps_buffers)
 
@@ -103,9 +105,8 @@ class WrappedModules:
     def refuse_early_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise ConfigError if this optimizer, which is about to step, trains a wrapped module.
 
-        The engine calls this for a step that comes before the vote. Only the optimizer's first
-        parameter is checked. An optimizer that makes inner steps, as in the meta-learning method
-        Reptile, is allowed (`_is_inner_optimizer`).
+        The engine calls this if a torch optimizer's `step()` comes before the vote. Only the
+        optimizer's first parameter is checked. Inner steps are allowed (`_is_inner_optimizer`).
         """
         first = next(_parameters_of(optimizer), None)
         if first is None or not self.averages(first) or self._is_inner_optimizer(optimizer, first):
@@ -120,7 +121,13 @@ class WrappedModules:
     def _is_inner_optimizer(
         self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor
     ) -> bool:
-        """Return whether `optimizer` makes inner steps on weights that an es.Optimizer steps."""
+        """Return whether `optimizer` makes inner steps on weights that an es.Optimizer steps.
+
+        In the meta-learning method Reptile, a plain optimizer makes a few *inner* steps. The script
+        then undoes them, and gives their sum as a gradient to the *outer* optimizer, which is the
+        wrapped one. So an optimizer counts as inner if it is not wrapped itself, but shares
+        `parameter` with one that is.
+        """
         outer = self._optimizers.values()
         # A step within a backward pass is never an inner step.
         is_within_backward = backward_pass_id() >= 0
@@ -129,6 +136,7 @@ class WrappedModules:
         return any(stepped is parameter for each in outer for stepped in _parameters_of(each))
 
     def averages(self, parameter: torch.Tensor) -> bool:
+        """Return whether the parameter belongs to a wrapped module."""
         return any(reducer.averages(parameter) for reducer in self._reducers.values())
 
 

@@ -36,10 +36,13 @@ class Connections:
 
         self._open_before_call: set[OpenSocket] = set()
         # These duplicated descriptors keep the cut connections open until the next call. A peer
-        # that is still in its function may send on such a connection. If it were closed, the peer's
-        # Gloo could lose track of that send, and wait for ever for the send to complete.
+        # that is still in its function may send on such a connection. If the connection were
+        # closed, the peer's Gloo could lose track of that send, and never stop waiting for it to
+        # complete.
         self._duplicates: list[socket.socket] = []
-        # Sockets are remembered by inode, since a duplicate is the same connection.
+        # The sockets that were cut, and the listeners that `cut_waits_for_peers` has woken. Each is
+        # treated only once. They are remembered by inode, which a duplicate shares with its
+        # original.
         self._cut_inodes: set[int] = set()
         self._woken_listener_inodes: set[int] = set()
         # These cut connections belong to stores that the script made before the call. The next
@@ -58,7 +61,11 @@ class Connections:
         return gloo_sockets
 
     def cut_stores(self, ports_in_use: set[int]) -> None:
-        """Fail every wait at this call's store, and at the script's stores on these ports."""
+        """Make every wait at a TCPStore fail.
+
+        That concerns this call's store, and the stores that the script made before the call.
+        `ports_in_use` has the ports of the stores at which the function may be waiting.
+        """
         scripts_ports = ports_in_use - {self.store_port}
         to_scripts_stores = find_sockets(_leads_to(scripts_ports), self._open_before_call)
         for opened in to_scripts_stores:

@@ -87,7 +87,7 @@ class Interrupter:
     ) -> None:
         """Set the limits and the callbacks.
 
-        - `hang_timeout_s` is how long the function may make no progress. None means for ever.
+        - `hang_timeout_s` is how long the function may make no progress. None means no limit.
         - `end_timeout_s` is how long ending the function may take.
         - `on_failure` is called with the reason for a failure that the function cannot report
           itself, such as a hang. It runs on another thread.
@@ -113,10 +113,12 @@ class Interrupter:
         self._atomic_lock = threading.RLock()
         self._atomic_depth = 0
         self._has_called_abort = False
-        # This is the exception that the function was handling when it was told to end.
+        # This is the exception that the function was handling when it was told to end, if any.
+        # `_is_cleaning_up` says why that matters.
         self._handled_before_end: BaseException | None = None
 
         self._call_began_at = 0.0
+        # When the signal's handler last ran, which proves that the main thread ran Python code.
         self._last_ran_python_at = 0.0
         self._thread = threading.Thread(
             target=self._watch, name="everstep-restartable", daemon=True
@@ -157,8 +159,10 @@ class Interrupter:
     def clear_end_reason(self) -> None:
         """Forget why the last call ended, so that the reason does not end the next one.
 
-        Call this on the thread that receives the restart server's messages (meeting.py). That
-        thread also runs `interrupt`, so the two methods run in the order of the messages.
+        Call this on the thread that receives the restart server's messages (meeting.py), which also
+        calls `interrupt`. Suppose that `End` follows right after `Begin`. If the main thread
+        cleared the reason for `Begin`, it could do so too late, and erase the reason that `End` has
+        set.
         """
         with self._changed:
             self._end_reason = ""
@@ -177,7 +181,8 @@ class Interrupter:
         with self._changed:
             if not self._is_running:
                 return False
-            # The cause is reported first. Other ranks fail too as soon as the connections are cut.
+            # Report before interrupting. Once the connections are cut, other ranks fail too, and
+            # the server takes the first failure that it hears of for the cause.
             if not self._end_reason:
                 self._on_failure(why)
             self.interrupt(why)
@@ -216,7 +221,8 @@ class Interrupter:
 
     def _leave(self) -> None:
         """Note that the function has ended. Raise Interrupted if it was told to."""
-        # This comes first, because no lock may be taken while the signal's handler can still raise.
+        # This keeps the signal's handler from raising. Do it before taking the lock, because an
+        # exception at the wrong moment could leave the lock held.
         self._is_running = False
         # This rank will wait for the others now, and the agent must not take that for a hang.
         here.turn_monitoring_off()
@@ -278,9 +284,12 @@ class Interrupter:
         return self._is_running and bool(self._end_reason)
 
     def _is_cleaning_up(self, handled: BaseException | None) -> bool:
-        """Return whether the function handles an exception that came after it was told to end.
+        """Return whether the function has reacted to being ended, and is cleaning up.
 
-        If so, it is in its `except` or `finally` blocks, which may run for `end_timeout_s`.
+        `handled` is the exception that the main thread is handling now. If there is one, the
+        function is in an `except` or `finally` block, which may run for `end_timeout_s`. But the
+        function may have been in such a block already when it was told to end, and may hang there.
+        So only an exception that came later counts.
         """
         return handled is not None and handled is not self._handled_before_end
 
@@ -292,7 +301,7 @@ class Interrupter:
         """
         gloo_sockets = self.connections.cut_collectives()
         if stores_too:
-            # The lock keeps the function from leaving while its frames are held here.
+            # The main thread's frames are read under the lock. `_position` says why.
             with self._changed:
                 ports_in_use = torch_private.ports_of_stores(_main_frame())
             self.connections.cut_stores(ports_in_use)
@@ -309,7 +318,7 @@ class Interrupter:
         This catches a hang in a C call that holds the GIL. Such a call stops every Python thread,
         so the watching thread could not notice it.
         """
-        # `_leave` takes the same lock to cancel the deadline.
+        # `_leave` cancels the deadline under the same lock, so none is set after the call's end.
         with self._changed:
             if self._is_running and self._hang_timeout_s is not None:
                 _end_process_after(self._hang_timeout_s + self._end_timeout_s)
@@ -361,7 +370,8 @@ class Interrupter:
     def _position(self) -> _Position:
         """Return where the main thread is now."""
         calls = []
-        # `_leave` takes the same lock, so nobody holds the function's frames once it has ended.
+        # A reference to a frame keeps the function's local variables alive, and the clean-up must
+        # be able to free them. `_leave` takes the same lock, so it waits until this walk is done.
         with self._changed:
             frame = _main_frame()
             while frame is not None:
@@ -383,6 +393,7 @@ class Interrupter:
             with self._atomic_lock:
                 if not self._must_end():
                     return
+                # A function that is cleaning up may need its stores and its other connections.
                 has_reacted = self._is_cleaning_up(handled_error())
                 elapsed_s = time.monotonic() - began_at
                 self._cut(

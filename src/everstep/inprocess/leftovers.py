@@ -29,10 +29,13 @@ def collect_garbage() -> None:
     A full collection takes 0.1 s with torch's modules, and 0.2 s with its compiler's. So the
     objects that survive are frozen (`gc.freeze`), and later collections leave them out.
 
-    Nothing is frozen if any surviving object refers to a tensor. That object and its tensor may
-    become garbage in the next call of the restartable function, and must be collected then. A model
-    that was made before the first call does not prevent freezing, although it refers to its
-    gradients: that model is frozen already, so the search for referrers does not see it.
+    Suppose that a surviving object refers to a tensor, and becomes garbage in the next call of the
+    restartable function. If it were frozen, no collection would free the tensor's memory. So
+    nothing is frozen if any survivor refers to a tensor.
+
+    A model that was made before the first call refers to new tensors too: its gradients. But it
+    does not prevent freezing. restartable.py has frozen it before that call, and `gc.get_referrers`
+    does not see frozen objects.
     """
     gc.collect()
     if len(gc.get_objects()) > OBJECTS_MAX:
@@ -45,7 +48,7 @@ def collect_garbage() -> None:
 
 def scripts_threads() -> list[threading.Thread]:
     """Return the living threads that belong neither to Everstep nor to torch."""
-    # Once one of torch's C++ threads has run Python code, it is listed for ever as a _DummyThread.
+    # Once one of torch's C++ threads has run Python code, it stays listed as a _DummyThread.
     return [
         thread
         for thread in threading.enumerate()

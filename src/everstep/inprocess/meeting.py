@@ -29,6 +29,7 @@ from everstep.net.peer_auth import Badge, Call, Gate, complete, set_tcp_options
 from everstep.settings.config import GroupSettings, is_loopback, job_token
 from everstep.settings.worker_environment import master_address
 
+# Both ends name this in the handshake (net/peer_auth.py).
 PURPOSE = "restartable"
 # The server ends if no rank connects within this time. The rank that starts it connects at once.
 FIRST_RANK_TIMEOUT_S = 60.0
@@ -101,9 +102,12 @@ Meeting = OneRank | Link
 def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tuple[Meeting, object]:
     """Connect this rank to the server, which rank 0 starts.
 
-    Return the connection, and the launcher's store, through which the ranks find the server. The
-    caller must keep a reference to that store until the function's first run begins. Raise OSError
-    or one of torch's errors if ranks do not come in time.
+    Rank 0 publishes the server's port in the launcher's store, the TCPStore at MASTER_ADDR and
+    MASTER_PORT. Return the connection and that store. Raise OSError or one of torch's errors if
+    ranks do not come in time.
+
+    The caller must keep a reference to the store until the function's first call begins. Rank 0 may
+    host the store itself, and if it freed the store earlier, slower ranks could not read the port.
     """
     if group.size == 1:
         return OneRank(on_message), None
@@ -111,7 +115,6 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     # torch's stubs do not export this name.
     from torch.distributed import rendezvous  # type: ignore[attr-defined]
 
-    # Rank 0 may host this store itself. If it freed the store early, slower ranks would lose it.
     store, _, _ = next(rendezvous("env://", timeout=timedelta(seconds=terms.join_timeout_s)))
     deadline = time.monotonic() + terms.join_timeout_s
     address = master_address()
@@ -126,8 +129,9 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     sock.setblocking(True)
     # Set TCP_NODELAY, and the options that detect a dead connection.
     set_tcp_options(sock)
-    # On the server's host, other ranks reach this one at the server's address. Elsewhere they use
-    # the local address of this connection.
+    # This rank may later host the store of a call, so find the address at which the others reach
+    # it. If it runs on the server's host, that is the server's address. Otherwise it is the local
+    # address of this connection.
     own_host, *_ = sock.getsockname()
     servers_host, *_ = sock.getpeername()
     is_on_servers_host = own_host == servers_host
@@ -187,7 +191,8 @@ class _Server:
     """Passes the ranks' messages to the rules of calls.py, and sends out their answers."""
 
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
-        # The gate admits only callers that know the secret, and whose `about` is a number.
+        # The gate admits only callers that know the secret. Each names its rank in the handshake's
+        # field `about`, which must therefore consist of digits.
         gate = Gate(listener, Badge(secret=bytes.fromhex(secret), purpose=PURPOSE), bytes.isdigit)
         self._server = FrameServer(gate, self, _from_rank_decoder, FRAME_BYTES_MAX)
         self._calls = Calls(terms, time.monotonic())
@@ -204,7 +209,7 @@ class _Server:
             self._server.poll(wait_s)
             now = time.monotonic()
             self._send(self._calls.tick(now))
-            # Drop the ranks that have not left the restartable function in time.
+            # Drop the ranks that were told to end their function, and have not done so in time.
             for rank in self._calls.late(now):
                 self._disconnect(rank)
 

@@ -8,6 +8,7 @@ interrupt.py ends a running function.
 
 Each rank sends the server `Ready`, gets `Begin`, calls the function, and sends `Finished` or
 `Failed`. The server sends `End` to end a failed attempt, and `Over` when no attempt will follow.
+`Over` has an empty `why` if every rank has finished, and otherwise says what went wrong.
 """
 
 import contextlib
@@ -63,8 +64,9 @@ _Message = TypeVar("_Message")
 
 # This is the rank of a process that takes no part in an attempt.
 SPARE = -1
-# Attempt n numbers its process groups from n * GROUPS_PER_ATTEMPT_MAX on. The numbers must not
-# repeat, since an old store may still hold the addresses that were published under them.
+# torch numbers its process groups, and the ranks publish their addresses in the store under the
+# group's number. If an attempt reused a number, its ranks could read an earlier attempt's
+# addresses. So attempt n numbers its groups from n * GROUPS_PER_ATTEMPT_MAX on.
 GROUPS_PER_ATTEMPT_MAX = 1_000_000
 # The server's timeout for ending the function is this much longer than the rank's own timeout. The
 # rank's timeout should expire first, because the rank can report more about the cause.
@@ -166,6 +168,8 @@ class restartable:  # noqa: N801  # used like a function
         @functools.wraps(function)
         def call(*args: object, **kwargs: object) -> _Result:
             def call_once(attempt: Attempt) -> _Result:
+                # Pass `attempt` by keyword, unless the script's positional arguments reach its
+                # place. Then insert it there: for `f(a, attempt, b)`, the script calls `f(1, 2)`.
                 if position is None:
                     return function(*args, **kwargs)
                 if len(args) < position:
@@ -260,6 +264,8 @@ class _Run:
         try:
             result = self._interrupter.call(functools.partial(self._take_part, begin))
         except Interrupted:
+            # No `Failed` is sent here. Either the server has ended the attempt itself, or the
+            # interrupter has reported the cause through `on_failure`.
             return False, None
         except BaseException as error:
             # This is the boundary to the script's code. `sys.exit(0)` counts as a return, and is
@@ -287,12 +293,12 @@ class _Run:
         limit = self._options.max_restarts
         ranks = self._group.size
         cause = f"rank {begin.culprit}: {begin.why}" if ranks > 1 else begin.why
+        # The culprit is the rank whose failure ended the attempt. Other errors are consequences.
         is_culprit = begin.culprit == self._group.rank
         if limit is not None and begin.number > limit:
             if is_culprit and self._error is not None:
                 raise self._error
             raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
-        # The culprit is the rank whose failure ended the attempt. Other errors are consequences.
         self._log_error(logging.ERROR if is_culprit else logging.DEBUG)
         logs_for_all = self._group.rank == begin.ranks[0]
         _log.log(
@@ -349,8 +355,9 @@ class _Run:
                 self._host_store()
             self._send(StoreAt(joined(self._store_address)))
         store_address = host_and_port(self._receive(StoreAt).address)
-        # If the address has changed, the old store is not probed, since its host may be lost. A
-        # spare connects only when it takes part.
+        # Connect if the store is a new one, or if the old connection is broken. The address is
+        # compared first, because the host of a replaced store may be lost, and must not be pinged.
+        # A spare, whose rank is -1, does not connect.
         if rank > 0 and (store_address != self._store_address or not _is_store_alive(self._store)):
             self._store = None
             self._hosts_store = False
@@ -416,7 +423,10 @@ class _Run:
         self._interrupter.finish_clean_up()
 
     def _free_groups(self, groups: list[object]) -> None:
-        """Free the process groups on another thread, because that takes Gloo a while."""
+        """Free the process groups on another thread, because that takes Gloo a while.
+
+        A group is freed when its last reference goes, so the thread only has to clear the list.
+        """
         # If there are groups and none of them used our store, the script has made its own.
         used_scripts_store = bool(groups) and not self._init_process_group_calls
         # The thread is not a daemon, because it must finish before the interpreter shuts down.

@@ -154,7 +154,7 @@ class Wrapper:
         wrapper_arguments = [
             name for name, kind in hints if CallWrapper in (kind, *typing.get_args(kind))
         ]
-        # The `terminate` hook needs this. It is empty before the first call.
+        # The `terminate` hook needs the latest Attempt. The list is empty before the first call.
         latest_attempt: list[Attempt] = []
 
         @functools.wraps(function)
@@ -197,7 +197,8 @@ def _adapt_hook(function: Callable[[State], Any] | None) -> Callable[[Attempt], 
 class _Hook:
     """A hook that accepts any arguments and does nothing.
 
-    It also replaces each NVIDIA hook whose work Everstep does in every call anyway.
+    It is the base of the hooks below. It also stands in for NVIDIA's other hooks (`_Hooks`), such
+    as those whose work Everstep does in every call anyway.
     """
 
     def __init__(self, *_: object, **__: object) -> None:
@@ -270,7 +271,10 @@ class _ThreadedFinalize(_Hook):
 
 
 def _keep_first(count: Callable[[int], int]) -> Callable[[Sequence[int]], Sequence[int]]:
-    """Return a rank assignment that keeps the first `count(n)` of n ranks active."""
+    """Return a rank assignment that keeps the first ranks active, and makes the others spares.
+
+    `count` gets the number of ranks that are there, and returns how many of them stay active.
+    """
     return lambda ranks: ranks[: count(len(ranks))]
 
 

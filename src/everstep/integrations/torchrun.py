@@ -7,7 +7,7 @@ HOST:PORT is the lighthouse. torch finds this module through the entry-point gro
 differs from torch's c10d backend.
 
 A *round* is one agreement of the nodes on their ranks and their TCPStore. A *spare* is a node that
-waits because the round is full.
+waits because the round is full. In this file, an *agent* is torchrun's process on a node.
 """
 
 import datetime
@@ -124,11 +124,12 @@ class EverstepRendezvousHandler(RendezvousHandler):
         )
         self._client = NodeClient(self.target, self.conf.group, self.spec)
         self._is_started = False
-        # This is None until `shutdown` is called.
+        # What `shutdown` has returned, or None before its first call.
         self._shutdown_result: bool | None = None
         # Whether the job ended while this node was still waiting as a spare.
         self._was_spare = False
-        # This is the round's store, if this agent hosts it.
+        # The server of the round's store, if this agent hosts it. Like every other agent, it uses
+        # the store through an AgentStore.
         self._server: TCPStore | None = None
 
     def get_backend(self) -> str:
@@ -166,6 +167,7 @@ class EverstepRendezvousHandler(RendezvousHandler):
         if self._shares_store:
             workers_store = RendezvousStoreInfo(host, port)
         else:
+            # Rank 0 picks a free port for a separate store, and tells the others through `store`.
             workers_store = RendezvousStoreInfo.build(info.rank, store, host)
         return RendezvousInfo(store, info.rank, info.size, workers_store)
 
@@ -280,10 +282,13 @@ def _as_torch_error(error: EverstepError) -> Exception:
 class AgentStore(TCPStore):
     """A connection of torch's agent to the round's store, which the workers may use as well.
 
-    The agent with rank 0 hosts the store. The agents assign their workers' ranks through the store,
-    and an agent exits if one of those operations raises. So if the round ends during the
-    assignment, this class returns made-up answers instead of raising. The agent then starts its
-    workers, and its next call of `num_nodes_waiting` makes it restart them in the next round.
+    The agent with rank 0 hosts the store. Right after a round has begun, the agents assign their
+    workers' ranks through it. Suppose that a node dies just then. The others' operations on the
+    store would time out or fail, and torch's agent exits on such an error.
+
+    So if the round ends during the assignment, this class returns made-up answers instead of
+    raising. The agent then starts its workers with wrong ranks. But its next call of
+    `num_nodes_waiting` makes it stop them, and start them again in the next round.
     """
 
     def __init__(self, client: NodeClient, info: RoundInfo) -> None:
@@ -314,7 +319,8 @@ class AgentStore(TCPStore):
         return found
 
     def get(self, key: str) -> bytes:
-        # In a round that is over, pretend that this node has rank 0 of 1, overall and in its role.
+        # torch expects four numbers: the rank of this node's first worker and the world size, and
+        # then the same two within the workers' role. In a round that is over, say 0 of 1 for both.
         found: bytes = self._run(
             super().get, key, key_names=(key,), wait_for_keys=True, fallback=b"[0, 1, 0, 1]"
         )
@@ -344,6 +350,8 @@ class AgentStore(TCPStore):
             )
             if not is_rank_assignment:
                 raise
+            # The store may fail before the lighthouse says that the round is over, so wait briefly
+            # for that message. If none comes, the error has another cause.
             if not self._client.wait_changed(self._is_round_over, ROUND_OVER_NOTICE_TIMEOUT_S):
                 raise
             log.info(

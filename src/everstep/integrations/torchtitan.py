@@ -6,6 +6,10 @@ torchtitan's trainer believes that it trains alone, on the ranks of its group. T
 several groups need: it averages the gradients, picks the group's part of the data, repeats aborted
 steps, and registers the state that a joining group takes over. Only the *first* group writes
 checkpoints and logs. That is the lowest-ranked of the groups that made the last step.
+
+The trainer and the Manager each count steps. Normally their counts are equal. With DiLoCo, the
+Manager counts only the averages. If there is one after every 5 steps, the trainer's step 20 is the
+Manager's step 4.
 """
 
 import contextlib
@@ -52,7 +56,8 @@ _torchtitan: Any = _import_trainer()
 def __getattr__(name: str) -> Callable[[], Any]:
     """Return the function that torchtitan calls for `--config MODULE.FUNCTION`.
 
-    It makes the configuration of `--module MODULE --config FUNCTION`, adapted to replica groups.
+    For `--config llama3.llama3_8b`, torchtitan looks up "llama3.llama3_8b" in this module. The
+    function loads what `--module llama3 --config llama3_8b` would, and adapts it to replica groups.
     """
     if name.startswith("_"):
         raise AttributeError(name)
@@ -95,8 +100,9 @@ def over_groups(config: Any) -> Any:
         fragment_update_alpha: float = 0.0
         """How much of its own weights a group keeps when it takes over the others'."""
 
-    # When a class is defined with a `Config` attribute, torchtitan sets `Config._owner` to it, and
-    # later builds that class. So defining this trainer is enough, although nothing refers to it.
+    # A configuration's `_owner` is the trainer class that torchtitan builds from it. torchtitan
+    # sets it whenever a class with a `Config` attribute is defined. So this call derives a trainer
+    # from the old owner and makes it the owner of the new Config. Its result is not needed.
     types.new_class(
         "Trainer",
         (_ReplicaGroup, config._owner),
@@ -133,11 +139,14 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
                 f"training.global_batch_size={global_batch_size} is not divisible by the number "
                 f"of replica groups, {groups}"
             )
+        # How many forward and backward passes the current step has begun.
         self._passes_in_step = 0
         # The number of tokens in the current step, averaged over the groups.
         self._mean_tokens = torch.zeros((), device="cpu")
         # The trainer gets this group's share of the global batch size, or _NOT_SET if none is set.
         group_batch_size = global_batch_size // groups if global_batch_size >= 0 else _NOT_SET
+        # The trainer makes its data loader, metrics and profiler by calling `build` on those parts
+        # of the configuration. `_ConfigWithBuild` redirects these three calls to this file.
         super().__init__(
             dataclasses.replace(
                 config,
@@ -215,6 +224,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
                 "training.steps and checkpoint.interval must be multiples of that"
             )
         if config.checkpoint.enable:
+            # Add the momentum of DiLoCo's outer optimizer to the checkpoints. Its state is created
+            # now, so that there are tensors to read a checkpoint into.
             outer = diloco.outer_optimizer
             checkpoint_utils = importlib.import_module("torchtitan.components.checkpoint_utils")
             checkpoint_utils.init_optim_state(outer)
@@ -258,7 +269,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
     def _join(self, step: int = _NOT_SET) -> None:
         """Join the job. The trainer calls this in place of loading a checkpoint.
 
-        Only the group with which the job begins reads the newest checkpoint, through `load`.
+        If the job is running already, this group takes the state over from a member. If the job
+        begins with this group, the Manager calls `load` to read the newest checkpoint.
         """
         newest = self.newest()
         if newest is None:
@@ -284,14 +296,19 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         assert self._diloco is not None
         average = self._diloco.step()
         if average is not None and not average.committed:
-            # The steps since the last average are repeated, so rewind the schedulers.
+            # The average has aborted, so `_steps_made` falls back to the last committed one, and
+            # `train_step` makes the steps since then again. Rewind the schedulers by as many steps.
             scheduler_steps = self.lr_schedulers.state_dict()["last_epoch"]
             self.lr_schedulers.load_state_dict(
                 {"last_epoch": scheduler_steps - self._steps_per_commit}
             )
 
     def train_step(self, data_iterator: Iterator[Any]) -> None:
-        """Repeat the step until it commits, since the trainer has counted it already."""
+        """Make steps until the job has really reached `self.step`.
+
+        The trainer increments `self.step` before this call, and does not know that a step can
+        abort. So an aborted step is repeated here.
+        """
         target_step = self.step
         while self._steps_made() < target_step:
             self._passes_in_step = 0
@@ -333,6 +350,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         return int(self.checkpointer._find_load_step() if wants_newest else requested_step)
 
     def newest(self) -> int | None:
+        """Return the checkpoint to resume from, as a step of the Manager, or None."""
         step = self._step_to_resume_from()
         return None if step < 0 else step // self._steps_per_commit
 
@@ -389,7 +407,12 @@ class _ConfigWithBuild:
 
 
 class _ShardedData(ShardedLoader[int]):
-    """Yields batches of the trainer's own loader. Each rank of each group has its own part."""
+    """Yields batches of the trainer's own loader. Each rank of each group has its own part.
+
+    Suppose that there are 2 groups of 4 data-parallel ranks. torchtitan's loader then divides the
+    data as if for 8 ranks. The parts 0 to 3 form shard 0 of the ShardedLoader, and the parts 4 to 7
+    form shard 1. Each group reads one shard at a time, and each of its ranks one part of that.
+    """
 
     def __init__(
         self, manager: Manager, config: Any, *, dp_world_size: int, dp_rank: int, **more: Any

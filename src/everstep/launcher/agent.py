@@ -133,6 +133,8 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     ):
         lighthouse = access.url
         settings = dataclasses.replace(settings, meeting=access.meeting)
+        # A plain world, or groups that the command line names, run in the `else` branch. The code
+        # after that branch runs automatic groups, which the option or the script has asked for.
         if settings.has_automatic_groups:
             why = "--replica-groups auto"
         else:
@@ -185,6 +187,7 @@ def _run_as_group(
             lighthouse = url_for_workers(lighthouse, access.hosted, world.options.local_addr)
         node_group = automatic_groups.group_of_node(world, seat)
         code = _run_agent(node_group, budget, lighthouse, notifier, seats)
+        # The training is complete if the job has ended, unless an operator has stopped it.
         access.is_complete = seats.closed is not None and not seats.closed.is_stopped
         return code
 
@@ -301,16 +304,18 @@ class Agent:
         self.stores = StoreHost(settings.environment, self._on_store_end)
         # The failures of each group since its latest start on this node.
         self._failures: dict[str, list[Failure]] = {}
+        # The groups that have ended for another reason than success, for the final report.
         self._ended_groups_by_reason: dict[str, list[str]] = {}
         # These keys of `_ended_groups_by_reason` only repeat why another node or group has ended.
         self._secondhand_reasons: set[str] = set()
-        # These signals announce a shutdown in advance (`sbatch --signal=USR1@120`). Only replica
-        # groups can make use of such a notice, since they leave at a step boundary.
+        # A *notice* is a signal that announces a shutdown in advance (`sbatch --signal=USR1@120`).
+        # Only replica groups can make use of one, since they leave at a step boundary.
         self._notice_signals = (signal.SIGUSR1,) if settings.replica_groups else ()
         # Any handled signal has arrived, even if it was only such a notice.
         self._was_signalled = False
         # The signals that have arrived, without the notices.
         self._received_signals: list[int] = []
+        # An *incident* is a failure that the lighthouse announces to every node, for its log.
         self._logged_incidents: collections.deque[Incident] = collections.deque(
             maxlen=INCIDENTS_MAX
         )
@@ -323,9 +328,11 @@ class Agent:
         # Those of them that have then ended with CODE_OK. Their training is complete.
         self._groups_finished: list[str] = []
         self._exit_code: int | None = None
+        # The world's workers are being stopped, so that they can start again as replica groups.
         self._is_regrouped = False
+        # The job ended before any worker of this node had made its es.Manager.
         self._job_ended_during_start = False
-        # The exceptions before a worker's first step that were reported in full already.
+        # Exceptions that ended workers before their first step, and were reported in full already.
         self._reported_causes: set[str] = set()
 
     # ---- the loop
@@ -339,6 +346,8 @@ class Agent:
                 now = time.monotonic()
                 self._poll_groups()
                 if isinstance(event, Closed) and self._is_world_regrouped():
+                    # The world's rendezvous has closed for a regrouping. With an exit code in the
+                    # event, the machine stops the workers and ends, instead of letting them run on.
                     self._is_regrouped = True
                     event = Closed.with_code(event.group, CODE_OK, event.reason)
                 if isinstance(event, Failure):
@@ -361,6 +370,7 @@ class Agent:
 
     def _conclude(self, code: int) -> int:
         """Print how the job went. Return the exit code, given the state machine's `code`."""
+        # `has_stepped` is set only for steps that a script has made without an es.Manager.
         has_stepped = any(workers.steps.has_stepped for workers in self._workers.values())
         ran_without_counting_steps = bool(self._workers) and self.settings.options.no_step_watch
         may_have_trained = has_stepped or ran_without_counting_steps
@@ -379,7 +389,7 @@ class Agent:
                 f"everstep: saved step {saved_step}; the same command goes on from there\n"
             )
         if self._has_second_signal:
-            # That signal has killed the workers.
+            # The second signal has killed the workers, so exit as if it had ended this process too.
             return SIGNAL_CODE_BASE + self._received_signals[-1]
         # One group may have failed for good while another has completed the training. The job then
         # counts as a success, since a user who allows restarts expects failures.
@@ -411,10 +421,11 @@ class Agent:
         self._perform(self._machine.start(time.monotonic()))
 
     def _poll_groups(self) -> None:
-        """Poll for two things that send no event.
+        """Poll for the things that send no event.
 
-        One is a script's request for replica groups. The other is a change of this node's *seat*:
-        the group number that the lighthouse has given it under `--replica-groups auto`.
+        In a plain world, that is a script's request for replica groups. Under `--replica-groups
+        auto`, it is the end of the job, and a change of this node's *seat*: the group number that
+        the lighthouse has given it.
         """
         if WORLD in self._rendezvous and agent_notes.wants_groups(self.scratch):
             self._rendezvous[WORLD].regroup()
@@ -424,7 +435,8 @@ class Agent:
         if (closed := self._seats.closed) is not None:
             self._perform(self._machine.receive(JobFinished(), time.monotonic()))
             if not self._job_ended_during_start and not self._has_manager():
-                # Stop the workers. They are still loading, and would begin a new job otherwise.
+                # The job is over, but this node's workers are still loading. Stop them, or they
+                # would find nobody to join, and begin a new job.
                 self._job_ended_during_start = True
                 if closed.is_stopped:
                     # The operator has stopped the job. That order does not reach a group whose link
@@ -451,14 +463,14 @@ class Agent:
             self.on_request(WorkloadAction.ExcludeThisNode, why)
 
     def _move(self, old: str, new: str) -> None:
-        """Move this node from replica group `old` to `new`. No worker of `old` is running here."""
+        """Move this node from replica group `old` to `new`, if it waits for a round of `old`."""
         if new in self._rendezvous:
             # This node has joined `new` in the meantime, and cannot be in it twice. So it joins
             # `old` again, on a new link.
             new = old
         actions = self._machine.move(old, new)
         if not actions:
-            # This node is leaving the job.
+            # The machine refuses: the group waits for no round here, or the agent is about to exit.
             return
         if new != old:
             log.info("this node is not needed in group %s, so it goes to group %s", old, new)
@@ -559,7 +571,9 @@ class Agent:
             return
         if number not in self._notice_signals:
             self._received_signals.append(number)
-        # A notice and the SIGTERM that follows it count as one signal, which kills no worker.
+        # The first DrainRequested asks the workers to leave, and a second one kills them. Suppose
+        # that Slurm sends the notice SIGUSR1, and SIGTERM later. The notice begins the drain, and
+        # the SIGTERM adds nothing. Only one more signal after that kills the workers.
         if is_first or self._has_second_signal:
             self._queue.put(DrainRequested(signal.Signals(number).name))
 
@@ -656,11 +670,15 @@ class Agent:
         )
         if not self._rendezvous[failure.group].report(report):
             self._logged_failure = f"{what}; {failure.then}"
-            # The report is kept for the next lighthouse. Until then only this log has it.
+            # The link is down, and sends the report after it reconnects. Log the failure here now.
             log.info("%s", self._logged_failure)
 
     def _cause_to_report(self, failure: ReportFailure, first: Failure | None) -> str:
-        """Return why workers died. An exception before the first step is spelled out only once."""
+        """Return why workers died.
+
+        With `--max-restarts auto`, a script that raises before its first step may do so at every
+        start. Such an exception is spelled out only the first time.
+        """
         if not self.settings.has_automatic_restarts or not failure.is_before_first_step:
             return failure.why
         if first is None or first.raised is None:
@@ -695,7 +713,8 @@ class Agent:
         self._workers[group] = GroupWorkers(self, rendezvous, start, rendezvous.round)
         self._workers[group].steps.on_training = self._warn_if_no_manager
         self._workers[group].start()
-        # The node of rank 0 hosts the workers' store in a separate process.
+        # The node of rank 0 hosts the workers' store in a separate process. If that process has
+        # ended already, the workers cannot find each other, and need a new round.
         hosts_store = rendezvous.round.rank == 0 and agent_hosts_store(self.settings)
         is_store_running = bool(self.stores.pid)
         if hosts_store and not is_store_running:
