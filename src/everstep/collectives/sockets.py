@@ -3,8 +3,10 @@
 To *sever* a socket is to call `shutdown()` on it, which wakes every thread that is blocked on it.
 torch does not expose the descriptors of its sockets. So a socket is recognised by its two *ends*,
 the local and the remote address. It is remembered by descriptor and inode, because the descriptor
-alone may have been reused for another file. Nothing here keeps a duplicate of a socket: that would
-delay the FIN by which a peer learns that this process has died.
+alone may have been reused for another file.
+
+To inspect a socket we `dup()` it, and close the duplicate at once. An open duplicate would delay
+the FIN by which a peer learns that the connection has ended. Only `sever` wants that delay.
 """
 
 import contextlib
@@ -25,6 +27,7 @@ _Result = TypeVar("_Result")
 # These numbers come from linux/tcp_states.h.
 TCP_CLOSE = 7
 TCP_CLOSE_WAIT = 8
+# How many times at most `open_and_identify` opens its socket.
 OPEN_TRIES_MAX = 20
 # How many times at most, and at what interval, we poll for duplicates to be closed.
 POLLS_MAX = 200
@@ -72,8 +75,9 @@ def find_without_duplicates(
 ) -> list[OpenSocket]:
     """Do as `find_sockets`, but leave out short-lived duplicates.
 
-    Another thread may be inspecting a socket through a `dup()` at this instant. If that duplicate
-    were mistaken for a connection, the connection would seem to be closed a moment later.
+    Suppose another thread inspects a socket through a `dup()` at this instant. Then we find two
+    descriptors with one inode. If the caller kept both, it would see one of them close a moment
+    later, and think that a connection has ended. So we wait until only one of the two is open.
     """
     found = find_sockets(matches, among)
     for _ in range(POLLS_MAX):
@@ -113,9 +117,11 @@ def is_open(opened: OpenSocket) -> bool:
 def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[socket.socket]:
     """Shut down each connected socket, so that whoever waits on it wakes at once.
 
-    By default only the receiving side is shut down. Return duplicates of the sockets, which keep
-    the connections open until the caller closes them. This matters because a peer that has not yet
-    learned of the abort may still send, and a reset could make its Gloo lose track of that send.
+    By default only the receiving side is shut down. Return duplicates of the sockets.
+
+    A peer that has not learned of the abort yet may still send. If our end were closed, the peer
+    would get a reset, and its Gloo might then wait for that send until the operation's timeout. The
+    duplicates prevent this: they keep the connections open until the caller closes them.
 
     Listening sockets are left alone, because Gloo ends the process when its listener is shut down.
     """
@@ -136,9 +142,9 @@ def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[sock
 def knock(listener: Address, ranks: Iterable[int]) -> None:
     """Wake Gloo by connecting to our own Gloo listener, posing as peers that will never connect.
 
-    While Gloo waits for a peer to connect, there is no socket to sever. A peer identifies itself
-    by the number of its Gloo pair, which is its rank. So we send that number and disconnect, and
-    Gloo concludes that the peer has died.
+    While Gloo waits for a peer to connect, there is no socket to sever. A peer that connects first
+    sends a number by which Gloo recognises it, and that number is its rank. So for each of `ranks`
+    we connect, send the rank and disconnect. Gloo concludes that this peer has died.
     """
     for rank in ranks:
         with contextlib.suppress(OSError):
@@ -168,9 +174,9 @@ def open_and_identify(
 ) -> tuple[_Result, OpenSocket]:
     """Call `open_it`, which opens a socket internally. Return its result and that socket.
 
-    The socket is recognised by being new and passing `matches`. If another thread opens a matching
-    socket at the same instant, we cannot tell which is ours, and call `open_it` again. Raise
-    OSError if that happens OPEN_TRIES_MAX times in a row.
+    The socket is recognised by being new and passing `matches`. A lock keeps calls of this function
+    apart, but other code may open a matching socket at the same instant. Then we cannot tell which
+    is ours, and call `open_it` again. Raise OSError after OPEN_TRIES_MAX tries.
     """
     for _ in range(OPEN_TRIES_MAX):
         with _opening_lock:
@@ -220,8 +226,9 @@ def _duplicate(opened: OpenSocket) -> socket.socket | None:
         return None
     try:
         if os.fstat(fd).st_ino == opened.inode:
-            # SOCK_NONBLOCK only informs Python. Without it, a script's `setdefaulttimeout()` would
-            # make Python change the blocking mode, which the duplicate shares with the original.
+            # If the script has called `setdefaulttimeout()`, Python makes each new socket object
+            # non-blocking. That would also change the original, which shares its blocking mode with
+            # the duplicate. Passing SOCK_NONBLOCK keeps Python from touching the mode.
             sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=fd)
             # `sock` owns the descriptor now, so the `finally` below must not close it.
             fd = -1

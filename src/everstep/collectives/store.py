@@ -12,7 +12,7 @@ keys that it will use. Then both sides send frames (net/frames.py):
 
     member   Bring(key, rank, size, value)    once for each key
     store    Gathered(values)                 when all `size` members have sent their values
-             Left(rank)                       if a member sent its value, then disconnected early
+             Left(rank)                       if a member disconnects while it waits for Gathered
     member   AskMissing(key)
     store    Missing(ranks)                   the ranks that have not sent a value yet
 """
@@ -43,6 +43,7 @@ GATHERINGS_MAX = 1024  # open at once
 # How many failed gatherings the store remembers, so that a late member learns which rank left.
 FAILED_GATHERINGS_KEPT = 256
 CLOSE_TIMEOUT_S = 5.0
+# Both ends sign this word in the handshake, so a proof for another kind of connection fails here.
 PURPOSE = "store"
 CONNECT_TIMEOUT_S = 10.0
 ASK_MISSING_TIMEOUT_S = 1.0
@@ -91,6 +92,7 @@ class HostedStore:
         self.address = joined(listener.getsockname()[:2])
         # Closing the writer makes the reader readable, which stops the server's thread.
         self._stop_writer, stop_reader = socket.socketpair()
+        # The Gate accepts only callers that prove that they know the Badge's secret.
         gatherings = _Gatherings(Gate(listener, Badge(secret=token, purpose=PURPOSE)))
         # A forked child must not keep these sockets open, or it would hide this process's death.
         self._remove_fork_guard = fork_guard.guard(gatherings.server.fds)
@@ -122,11 +124,12 @@ class _Gathering(msgspec.Struct):
 
 
 class _Gatherings:
-    """The store's side of the protocol. It belongs to the store's thread."""
+    """The store's side of the protocol. `server` calls the `on_` methods, on the store's thread."""
 
     def __init__(self, gate: Gate) -> None:
         self.server = FrameServer(gate, self, _request_decoder, REQUEST_BYTES_MAX)
         self._gatherings: dict[str, _Gathering] = {}
+        # Maps every open connection to the keys of the gatherings in which it waits.
         self._awaited_keys: dict[Connection, set[str]] = {}
         # Maps the key of each failed gathering to the rank whose leaving made it fail.
         self._failed: OrderedDict[str, int] = OrderedDict()
@@ -143,7 +146,7 @@ class _Gatherings:
             self.server.disconnect(connection)
 
     def on_message(self, connection: Connection, message: Request) -> None:
-        # The member has named this in its handshake.
+        # `about` is the key prefix that the member has named in its handshake (`connect_store`).
         key_prefix = connection.about.decode(errors="replace")
         if not message.key.startswith(key_prefix):
             raise IllegalFrame("the key does not begin with this member's prefix")

@@ -1,8 +1,8 @@
-"""Wraps every private or undocumented API of torch that Everstep needs. No other file uses any.
+"""Wraps the private and undocumented APIs of torch that Everstep needs.
 
 So this is the file to read when a new release of torch breaks Everstep. Each section begins with
 the private names that it uses, and says why the public ones do not serve. They were checked with
-torch 2.13.
+torch 2.13. The only other file that uses such a name is monitor/step_hook.py.
 """
 
 import contextlib
@@ -109,6 +109,7 @@ class _AllGatherStore(Store):
         if not self._values_by_rank:
             self._values_by_rank = self._all_gather(self._own_value)
 
+    # With False, Gloo gets the keys one by one, and does not call methods such as `multi_get`.
     def has_extended_api(self) -> bool:
         return False
 
@@ -136,8 +137,9 @@ def connect_gloo(
 # `_timeout`, and the methods `eager_connect_single_device` and `abort`: the reason is the same as
 # for Gloo.
 #
-# The store keys under which torch publishes the communicator's id on rank 0, and reads it on the
-# other ranks: each rank has a local store here, so we copy the id from rank 0's to the others.
+# The store keys of the communicator's id: torch writes the id to the store on rank 0, and reads it
+# from the store on the other ranks. It expects one shared store, but here each rank has a local
+# one. So we copy the id from rank 0's store to the others, and must know its key.
 
 
 class TorchNccl(Protocol):
@@ -210,7 +212,8 @@ def put_nccl_id(store: Store, nccl_id: bytes) -> None:
 # `AllreduceOptions` and the backend's `allreduce([tensor], options)`: the public `all_reduce` wants
 # a registered group, and costs several times as much per call.
 #
-# `BroadcastOptions` and `broadcast([tensor], options)`: between two members, this serves as a send.
+# `BroadcastOptions` and `broadcast([tensor], options)`: the public `broadcast` wants a registered
+# group, too. In a group of two members, we also use a broadcast as a send.
 
 
 def allreduce_options(op: ReduceOp) -> object:
@@ -252,11 +255,11 @@ def undo_leak(group: TorchGloo) -> None:
 # `_world.default_pg`, `pg_map`, `pg_names` and `pg_backend_config`: only `init_process_group` makes
 # a default group, and only from a backend and a fixed number of ranks.
 #
-# `_get_default_group` is replaced: `get_rank(group)` raises without a default group, even though
-# it is given another one.
+# `_get_default_group` is replaced: `get_rank(group)` always calls it, and so would raise in a
+# script that has no default group.
 #
-# `_rank_not_in_group` is replaced for a while: every collective calls it with its group, and torch
-# has no hook for collectives on the CPU.
+# `_rank_not_in_group` is replaced for a while: we want to see the script's collectives, and torch
+# has no hook for those on the CPU. Every collective calls this function, so it serves as the hook.
 
 
 def name_of_reduction(options: Any) -> str:
@@ -271,16 +274,20 @@ def name_of_reduction(options: Any) -> str:
     raise ConfigError("process_group reduces with SUM, AVG, MIN or MAX only")
 
 
-# `get_rank` looks a rank up by way of `get_group_rank`, so it is two frames above the table.
+# `get_rank` calls `get_group_rank`, which calls a method of `_MemberRankTable`. So from that
+# method, the frame of `get_rank` is two frames up.
 _GET_RANK_DEPTH = 2
 
 
 class _MemberRankTable(Mapping[int, int]):
     """torch's table from ranks in the world to ranks in a group, for members that come and go.
 
-    Every rank maps to itself, with one exception. `dist.get_rank(group)` looks up this process's
-    rank in the script's own world, which is 0 in many members. That caller is recognised by its
-    frame, and gets this member's rank in the group.
+    Every rank maps to itself, so `broadcast(tensor, 2, group)` means the member with rank 2.
+
+    `dist.get_rank(group)` needs an exception. It takes this process's rank in the default group,
+    and looks that up here. Suppose each replica group is a single process. Then that rank is 0 in
+    every member, and all would get the answer 0. So we recognise `get_rank` by its frame, and
+    answer it with this member's rank in the group.
     """
 
     def __init__(self, group: torch.distributed.ProcessGroup) -> None:
@@ -394,8 +401,9 @@ def _watched_rank_not_in_group(group: torch.distributed.ProcessGroup | None) -> 
     if (group is None or group is world) and type(world) is torch.distributed.ProcessGroup:
         frame = sys._getframe(1)
         if frame.f_code.co_name.startswith(_COLLECTIVES):
-            # Some collectives have already replaced `group=None` by the default group. The frame of
-            # their logging decorator still has the original arguments.
+            # Did the script name the default group, or pass None? `group` does not always tell,
+            # since some collectives have replaced None by the default group by now. So look at the
+            # frame of their logging decorator, which still has the script's original arguments.
             arguments = [group]
             caller = frame.f_back
             if caller is not None and caller.f_globals is vars(torch.distributed.c10d_logger):
@@ -414,13 +422,15 @@ def _watched_rank_not_in_group(group: torch.distributed.ProcessGroup | None) -> 
 # them on a thread that nobody waits for.
 #
 # `_world.group_count`: torch names the next group after this counter, so it must be the same on all
-# ranks. But torch also counts a group whose creation was interrupted.
+# ranks. But torch also counts a group whose creation was interrupted, and only some ranks may have
+# begun that group. So we set the counter before each call of a restartable function.
 #
 # `_rendezvous_handlers`: a plain `init_process_group()` dials a store through the handler of
-# "env://", and retries for half an hour if that store has gone. `register_rendezvous_handler`
-# refuses to replace an existing handler.
+# "env://", and retries for half an hour if that store has gone. So we replace the handler, which
+# the public `register_rendezvous_handler` refuses to do.
 #
-# `TCPStore.__init__` is replaced for a while: it retries until its timeout, and no signal ends it.
+# `TCPStore.__init__` is replaced for a while: torch's own retries to connect until its timeout, and
+# no signal ends that wait.
 
 
 def default_store() -> Store:
@@ -461,9 +471,10 @@ def abort_nccl_groups() -> None:
 def override_env_rendezvous(get_store: Callable[[], tuple[Store, int, int]]) -> Iterator[None]:
     """Let a plain `init_process_group()` within the block use what `get_store` returns.
 
-    `get_store` returns the store, the rank and the world size. Besides, every other TCPStore that
-    is made in the block waits for its server in Python, where an exception can end the wait. torch
-    itself would sleep in C++.
+    `get_store` returns the store, the rank and the world size.
+
+    The block also changes how a new TCPStore client waits for its server. torch would sleep in C++,
+    where nothing can interrupt it. Here it waits in Python, where an exception can end the wait.
     """
     name = "env"
     original_handler = _rendezvous_handlers[name]
@@ -536,8 +547,8 @@ def ports_of_stores(frame: FrameType | None) -> set[int]:
 def reconnect_store(severed: OpenSocket, address: Address, timeout_s: float) -> None:
     """Replace a TCPStore's severed connection by a new one, under the same descriptor.
 
-    That works because a store remembers nothing of its old connection. Raise OSError or
-    RuntimeError if its server has gone.
+    The script's store object thus works again. It does not notice the swap, since it keeps nothing
+    of the connection but the descriptor. Raise OSError or RuntimeError if its server has gone.
     """
     open_it = functools.partial(
         _c10d.TCPStore, *address, wait_for_workers=False, timeout=timedelta(seconds=timeout_s)
@@ -586,7 +597,8 @@ def enclosing_backward_node() -> "torch.autograd.graph.Node | None":
 # `Module._parameters` and `_modules`: each step checks that a model still has the same parameters,
 # and with `parameters()` that check takes ten times as long.
 #
-# `Module._non_persistent_buffers_set`: the public way is to make the whole `state_dict()`.
+# `Module._non_persistent_buffers_set`: it tells whether a buffer is in the `state_dict()`. The only
+# public way to find that out is to make the whole `state_dict()`.
 #
 # `Module._load_from_state_dict` and `_load_state_dict_post_hooks`: `load_state_dict` looks through
 # all keys for each child of a module. With 10,000 children that takes half a minute, in which the
@@ -619,6 +631,7 @@ def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
     loader = getattr(module.load_state_dict, "__func__", None)
     has_own_loader = loader is not torch.nn.Module.load_state_dict
     has_hooks = any(part._load_state_dict_post_hooks for part in parts)
+    # The quick way below would skip an overridden `load_state_dict`, and the post hooks.
     if not is_wide or has_own_loader or has_hooks:
         module.load_state_dict(state)
         return
@@ -670,6 +683,7 @@ def flat_shards(module: torch.nn.Module) -> list[Tensor]:
 
 
 def _flat_handles(module: torch.nn.Module) -> list[Any]:
+    # If nobody has imported FSDP, no module can be wrapped in it.
     fsdp = sys.modules.get("torch.distributed.fsdp")
     if fsdp is None:
         return []

@@ -6,6 +6,7 @@ connections (wires.py), which are much quicker for tiny messages.
 
 Before a reduction the members compare its name, size and dtype (a *comparison*). Without that, a
 mismatch would make Gloo hang, add up nonsense, or end the process that receives too many bytes.
+A large reduction that comes in the same order as last time skips the comparison (`_PredictedWork`).
 """
 
 import ctypes
@@ -25,6 +26,7 @@ from everstep.collectives.process_group import (
 from everstep.collectives.wires import CONTENT_MAX, Wires
 from everstep.core.types import QuorumId
 
+# When `_successor_of` has this many entries, it is cleared and the order is learned again.
 _SUCCESSORS_MAX = 1000
 _COMBINE: dict[ReduceOp, Callable[[Tensor, Tensor], Tensor]] = {
     ReduceOp.SUM: torch.add,
@@ -46,8 +48,10 @@ class Ended:
 class _PredictedWork:
     """An operation that was issued without a comparison, because all members could predict it.
 
-    The prediction is that operations come in the same order as last time. `wait` polls whether
-    another member has deviated from that order, and is about to issue a different operation.
+    Suppose reduction B followed reduction A last time. All members remember that. So after the next
+    A, a member that comes to B issues it at once. A member that comes to C instead did not predict
+    it, and starts a comparison on the wires. B can then never end, since one member is missing from
+    it. So while `wait` waits for B, it polls the wires for such a comparison.
     """
 
     def __init__(self, work: Work, wires: Wires, what: str) -> None:
@@ -63,7 +67,9 @@ class _PredictedWork:
             if self._wires.has_pending_exchange(self._operation_number):
                 # Join the other member's comparison, so that it spreads to all who wait for this
                 # operation. The comparison raises OperationsDiffer on every member.
-                # `exchange` adds 1 to the count, so the comparison gets this operation's number.
+                #
+                # Our part in it must carry this operation's number. `exchange` begins by adding 1
+                # to the count, so we set the count to one less.
                 self._wires.operations = self._operation_number - 1
                 self._wires.exchange(self._what, ())
 
@@ -107,9 +113,8 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         the comparison's own messages. `what` names the operation. With None, a large tensor is
         reduced without a comparison.
 
-        The comparison is skipped if this operation followed the previous one last time too, since
-        all members remember the same order. A member that deviates from that order starts a
-        comparison. The others notice it while they wait for the operation, and their `wait` raises.
+        A large operation also skips the comparison if it comes in the same order as last time. A
+        mismatch is then raised by `wait`, and not by this call (see `_PredictedWork`).
         """
         size = self.size
         is_small = 0 < tensor.nbytes * size <= CONTENT_MAX and tensor.device.type == "cpu"
@@ -160,6 +165,7 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         if self.size == 1 or not tensor.numel():
             return tensor.expand(self.size, *tensor.shape)
         content = tensor.cpu().contiguous().view(-1).view(torch.uint8)
+        # One exchange carries at most CONTENT_MAX bytes of all members together.
         pieces = torch.split(content, max(1, CONTENT_MAX // self.size))
         rows = [
             torch.stack(self._gather(piece, f"an all-gather of {tensor.numel()} numbers"))

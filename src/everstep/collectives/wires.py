@@ -6,8 +6,9 @@ tick of the scheduler. A one-element allreduce took 0.3 ms in the median and 1 m
 processes that exchanged 24 bytes on their own threads took 0.045 ms.
 
 An *exchange* runs in rounds. In round k each member sends its minima so far to the member 2**k
-ranks after it. After ceil(log2 n) rounds everybody has the minima over all n members. Some numbers
-are counted twice on the way, which does not change a minimum. The pattern is the dissemination
+ranks after it, wrapping around at the last rank. After ceil(log2 n) rounds everybody has the minima
+over all n members. With five members, for example, rank 4 hears from rank 3, then 2, then 0. Some
+numbers reach a member twice, which does not change a minimum. The pattern is the dissemination
 barrier of Hensgen, Finkel and Manber (1988).
 
 An exchange can also all-gather a few bytes from each member, which are called its *content*.
@@ -45,9 +46,11 @@ _PURPOSE = "votes"
 #     stamp, -stamp, seven numbers of the caller's, the length of the content, the content
 #
 # The stamp says which operation this is. Its upper half counts the operations, and its lower half
-# is a checksum of the operation's name. The minimum of -stamp gives the highest stamp, so all
-# members see whether the stamps differ. Unused numbers are zero: every frame has the same size, so
-# that members at different operations can still read each other's frames.
+# is a checksum of the operation's name. An exchange computes the minimum of both stamp and -stamp.
+# So every member learns the lowest and the highest stamp, and sees whether they differ.
+#
+# If the caller has fewer than seven numbers, the rest are zero. The part before the content thus
+# always has the same size, and members at different operations can still read each other's frames.
 _STAMPS = 2
 _NUMBERS = 7
 _FRAME = struct.Struct(f"<{_STAMPS + _NUMBERS + 1}q")
@@ -159,7 +162,7 @@ class Wires:
             _name_of_connection(me, self.rank_behind(k), me.rank, k): k for k in range(self.rounds)
         }
         # A Gate accepts connections and a Call makes one. Each end proves that it knows the Badge's
-        # secret. The gate admits only callers that give one of these connection names.
+        # secret. The gate admits only a caller whose connection name is still in `round_by_name`.
         badge = Badge(secret=me.token + self._own_port.secret, purpose=_PURPOSE)
         gate = Gate(listener, badge, round_by_name.__contains__)
         calls: dict[int, Call] = {}
@@ -232,8 +235,8 @@ class Wires:
         minima = [stamp, -stamp, *numbers, *padding]
         bytes_per_member = len(content)
         for round_ in range(self.rounds):
-            # The receiver has the content of 2**round_ members already. It lacks the content of
-            # `members_lacking` others, and is sent no more than that.
+            # The receiver has the content of 2**round_ members already, and is sent no more than
+            # it lacks. With five members it has four contents before the last round, and gets one.
             members_lacking = self.membership.size - (1 << round_)
             self._send(round_, minima, content[: bytes_per_member * members_lacking])
             peer_minima, peer_content = self._receive(round_, is_patient=is_patient)
@@ -250,7 +253,10 @@ class Wires:
     def has_pending_exchange(self, operation: int) -> bool:
         """Return whether another member waits in an exchange numbered `operation` or lower.
 
-        If so, that member has not begun the reduction that this member has issued as `operation`.
+        This member has issued a reduction as number `operation`, without an exchange before it.
+        Suppose a frame with that number or a lower one has arrived. Then its sender is in an
+        exchange instead of that reduction. A higher number is normal: its sender is ahead of us.
+        We only peek at the frame, so a later `exchange` can still read it.
         """
         for sock in self.incoming:
             assert sock is not None
@@ -312,7 +318,10 @@ def _name_of_connection(membership: Membership, caller: int, called: int, round_
 
 
 def _set_blocking_with_timeout(sock: socket.socket, timeout_s: float) -> None:
-    """Make the socket blocking, with a kernel timeout. `settimeout` adds a poll to each call."""
+    """Make the socket blocking, with a timeout that the kernel enforces.
+
+    Python's own `settimeout` would be slower, since it adds a poll to every send and receive.
+    """
     sock.setblocking(True)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     timeval = struct.pack("ll", *divmod(math.ceil(timeout_s * 1e6), 1_000_000))

@@ -3,8 +3,9 @@
 These ranks start and fail together. So their process group is built once, not for each quorum.
 
 On a GPU an operation is ordered with the current stream, as torch's own are, and the host does not
-wait for it. Even when a rank dies, the NCCL communicator is not aborted until `close`. Aborted
-kernels leave garbage in their output, and the next reduction would send it to the other groups.
+wait for it. Suppose a rank dies and we abort the NCCL communicator. The aborted kernels would leave
+garbage in their output, and the next reduction on the stream would send it to the other groups. So
+the communicator is not aborted until `close`.
 """
 
 from collections.abc import Callable, Mapping
@@ -30,7 +31,11 @@ class WithinGroup:
     """
 
     def __init__(self, membership: Membership, host: str, environ: Mapping[str, str]) -> None:
-        """`host` is where the other ranks reach this one. `environ` is checked for use by NCCL."""
+        """`membership` describes the ranks of this group. Its quorum id is only a constant.
+
+        `host` is where the other ranks reach this one. `environ` is the environment, in which
+        nccl.py checks the settings for NCCL.
+        """
         self._membership = membership
         self._environ = environ
         self._gloo = GlooProcessGroup(bind_host=host)

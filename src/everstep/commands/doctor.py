@@ -1,4 +1,8 @@
-"""`everstep doctor` finds what would trouble a job on this machine, and names the remedies."""
+"""`everstep doctor` finds what would trouble a job on this machine, and names the remedies.
+
+Each check gives a `Finding(what, detail, remedy)`. Without a remedy, all is well. With one it is a
+warning, or an error if `is_fatal` is set too.
+"""
 
 import platform
 import resource
@@ -23,7 +27,8 @@ from everstep.settings.config import LIGHTHOUSE_PORT
 FILES_MIN = 4096
 FILES_RECOMMENDED = 1 << 16
 COLLECTIVE_TIMEOUT_S = 90.0
-# A lighthouse of release 0.2.0 has this protocol version, and accepts no other version.
+# A lighthouse of release 0.2.0 has this protocol version, and accepts no other version. So such a
+# lighthouse would refuse this release, whatever `are_compatible` says.
 LAST_STRICT_VERSION = 4
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 

@@ -78,7 +78,7 @@ def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> s
 
 
 def _cells_of(group: Mapping[str, Any], at: float) -> tuple[str, ...]:
-    """Return the group's cells, in the order of COLUMNS."""
+    """Return the group's cells, in the order of COLUMNS. `at` is when the summary was made."""
     # In a job without replica groups, all workers form one group with an empty name.
     name = group["name"] or "all workers"
     in_state_for = span(at - group["since"])
@@ -124,6 +124,7 @@ def why_of_job(summary: Summary, target: LinkTarget) -> str:
 
 
 def why_of_ended_job(summary: Summary) -> str:
+    """Explain a job that has ended. Its lighthouse is gone, so commands show a placeholder."""
     text = explanation.of_job(summary, option_words(lighthouse="HOST:PORT"))
     return f"No job of yours runs here. This is how one ended, {day_and_time(summary['at'])}:\n\n{text}"
 
@@ -189,8 +190,7 @@ def top(target: LinkTarget) -> None:
 def view(summary: Summary, width: int, height: int, note: str = "") -> list[str]:
     """Return the lines of one screen of `everstep top`. A `note` replaces the headline.
 
-    Groups are listed above incidents, troubled groups first. The incidents fill the room that is
-    left.
+    Below the headline come the groups, the troubled ones first. Incidents fill the rest.
     """
     head = (note or headline(summary)).splitlines()
     groups = sorted(summary["groups"], key=lambda group: bool(group["is_well"]))

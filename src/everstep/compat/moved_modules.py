@@ -58,4 +58,5 @@ class MovedModules:
         """Have Python make an empty module, which `exec_module` replaces."""
 
     def exec_module(self, module: ModuleType) -> None:
+        # After this call, `import` takes its result from `sys.modules`. So it gets the real module.
         sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])

@@ -1,8 +1,10 @@
-"""Backward-compatibility shims for the APIs of earlier releases, if longer than a line or two.
+"""Holds the shims that keep the APIs of earlier releases working.
 
-A program written for an earlier release must keep working (docs/run.md). It gets one line in its
-log that names the replacement. Every layer may import this file, so importing it loads neither a
-higher layer nor torch. launcher/former_options.py adapts the former options of `everstep run`.
+A program written for an earlier release must keep working (docs/run.md). A shim may log one line
+that names the replacement (`say_outdated`). Shims of a line or two are not here, but where they are
+used. launcher/former_options.py adapts the former options of `everstep run`.
+
+Every layer may import this file, so importing it must load neither a higher layer nor torch.
 """
 
 import dataclasses
@@ -28,6 +30,7 @@ T = TypeVar("T")
 
 ROUND_STORE_TIMEOUT = datetime.timedelta(seconds=300)
 
+# The answer to `everstep admit` and to the setting `crash_loop_limit`, which both have no effect.
 NO_CRASH_LOOPS = (
     "the lighthouse holds no group back any more; `everstep run --max-restarts N` gives up a "
     "group that fails again and again"
@@ -61,7 +64,10 @@ def takes_before_step(decide: Callable[P, T]) -> Callable[P, T]:
 
 
 def run_before_step(manager: Any, before_step: Callable[[], object]) -> None:
-    """Call `before_step` as 0.1.0 did: when all reductions of the step have their results."""
+    """Call `before_step` as 0.1.0 did: when all reductions of the step have their results.
+
+    `manager` is a Manager or its Engine. Both have the methods that are called here.
+    """
     say_outdated("before_step", "call that function yourself, between backward() and step()")
     manager.start_step()
     manager.end_batches()

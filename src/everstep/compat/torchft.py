@@ -24,7 +24,7 @@ from everstep.train.manager import AllReduce, engine_of
 from everstep.train.members_group import MembersGroup
 from everstep.train.optimizer import Optimizer as Optimizer
 
-# Each class accepts and ignores these arguments of torchft's.
+# For each class of this module, the arguments of torchft's that it accepts and ignores.
 NOT_NEEDED = {
     "Manager": frozenset(
         {
@@ -130,7 +130,7 @@ class Manager(everstep.train.manager.Manager):
         *,
         op: str = "",
     ) -> AllReduce:
-        """Reduce `tensor` over the groups. Scripts pass `reduce_op`, and Everstep passes `op`."""
+        """Reduce `tensor` over the groups, with torchft's `reduce_op` or with Everstep's `op`."""
         _refuse_quantization(should_quantize)
         return super().allreduce(tensor, op or reduce_op.name.lower())
 
@@ -227,6 +227,8 @@ class DiLoCo(_CountsSteps):
     ) -> None:
         _check_options("DiLoCo", not_needed)
         _refuse_quantization(should_quantize)
+        # torchft allows an outer optimizer for each fragment. Here the first one updates all
+        # fragments, so all must have the same settings.
         outer = outer_optimizer if isinstance(outer_optimizer, list) else [outer_optimizer]
         have_same_defaults = all(each.defaults == outer[0].defaults for each in outer)
         has_several_groups = any(len(each.param_groups) > 1 for each in outer)
@@ -274,8 +276,8 @@ def _check_options(name: str, options: Mapping[str, object]) -> None:
 def __getattr__(name: str) -> Any:
     """Raise ImportError with advice for a name that this module lacks.
 
-    For an AttributeError, `from ... import name` would show Python's own message instead. Python
-    itself probes for names such as `__path__`, and needs an AttributeError for those.
+    If this raised AttributeError, `from ... import name` would replace the advice by Python's own
+    message. Only names such as `__path__` get an AttributeError, since Python probes for them.
     """
     if name.startswith("__"):
         raise AttributeError(name)

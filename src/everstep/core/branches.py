@@ -1,12 +1,13 @@
 """Tells from quorum ids whether one training state of a job descends from another.
 
-A quorum id is a pair (epoch, seq), and the lighthouse takes a new epoch each time it starts. So ids
-only grow, but a higher id does not prove a newer state. If the journal's latest record is lost, the
-lighthouse may start on an older one, and still issue higher ids than all before.
+A quorum id is a pair epoch.seq, and the lighthouse takes a new epoch each time it starts. So ids
+only grow, but a higher id does not prove a newer state. Suppose the lighthouse has issued the ids
+up to 3.7, and the journal loses its latest records. The lighthouse starts again from a record that
+ends at 3.5, and issues 4.1. That id is higher than 3.7, but its quorum does not descend from 3.7.
 
-Each start leaves a *gap*: the ids between the record's newest id and the new epoch. If a member's
-quorum id lies in a gap, the record never knew that quorum, however often the lighthouse has started
-since.
+So each start of the lighthouse notes a *gap*: the ids between the record's newest id and the new
+epoch. Here those are the ids above 3.5 and below epoch 4. A member that comes with 3.7 is in that
+gap. This shows that the record never knew its quorum, even after many more starts.
 
 The lighthouse sends the gaps to each member that connects (in the message Welcome). The member
 sends them back when it connects again (in Hello), so the gaps survive a lost journal.
@@ -35,6 +36,7 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
 class Branch(msgspec.Struct, frozen=True, array_like=True):
     """The quorums that a history has gone through: every id up to `newest` that is in no gap."""
 
+    # The ids of the lighthouse's record of the job, and of the history within that record.
     lighthouse: str
     history: str
     newest: QuorumId
@@ -57,12 +59,15 @@ class Branch(msgspec.Struct, frozen=True, array_like=True):
         return Branch(self.lighthouse, self.history, quorum_id, gaps)
 
     def whole_history(self) -> "Branch":
-        """Return a branch that continues every branch of this history."""
+        """Return a branch with all possible ids, which continues every branch of this history."""
         return Branch(self.lighthouse, self.history, _ABOVE_ALL_IDS)
 
 
 def with_gap(gaps: tuple[Gap, ...], after: QuorumId, epoch: int) -> tuple[Gap, ...]:
-    """Add the gap from `after` to `epoch`, or extend the last gap if no id was issued after it."""
+    """Return `gaps` plus the gap from `after`, the newest id so far, to the new epoch `epoch`.
+
+    If no id was issued since the last gap, the two gaps touch. Then the last one is extended.
+    """
     if gaps:
         *earlier, last = gaps
         # The first id that an epoch issues has seq 1.

@@ -16,7 +16,7 @@ def shell_command(*words: object) -> str:
 def everstep_command(name: str, /, *arguments: object, **options: object) -> str:
     """Return the line for `everstep NAME` with these arguments and options.
 
-    An option whose value is None or "" is left out, and True makes a flag without a value.
+    An option whose value is None, False or "" is left out. True makes a flag without a value.
 
     >>> everstep_command("drain", 0, job="night run", token_file=None)
     "everstep drain 0 --job 'night run'"
@@ -27,6 +27,7 @@ def everstep_command(name: str, /, *arguments: object, **options: object) -> str
         # Whatever follows the script belongs to the script.
         return shell_command("everstep", name, *flags, *words)
     if any(word.startswith("-") for word in words):
+        # After "--", an argument that begins with a dash is not parsed as an option.
         return shell_command("everstep", name, *flags, "--", *words)
     return shell_command("everstep", name, *words, *flags)
 

@@ -20,6 +20,7 @@ AGENTS_MAX = 20_000
 
 class _LastContact(msgspec.Struct):
     at: float
+    # Whether the agent is willing to be a voter.
     volunteers: bool
 
 
@@ -58,7 +59,9 @@ class Attendance:
     def volunteers(self, voters: Iterable[Peer], now: float, *, drop_silent: bool) -> list[Peer]:
         """Return the agents willing to vote: first the current voters, then others that answer.
 
-        A silent voter is left out at once if `drop_silent`, or if another voter wants to leave.
+        A voter that does not answer normally stays in the result until it counts as gone (GONE_S).
+        With `drop_silent` it is left out at once. It is also left out while another voter wants to
+        leave. The leaver exits sooner than GONE_S, and the voters must keep a majority without it.
         """
         answering = self.answering(now)
         known = [voter for voter in voters if voter in self._contacts]

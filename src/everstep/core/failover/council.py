@@ -1,12 +1,12 @@
 """The state machine by which a job's agents find each other, and elect who runs the lighthouse.
 
 A *council* is the agents that have agreed on one lighthouse. Up to five of them are voters, and run
-Raft (raft.py). The others only ask who leads. The rules are V1 to V11 of docs/protocol.md. This
-file adds what Raft leaves to its user:
+Raft (raft.py). The others only ask who leads. An *endpoint* is an address in `--rdzv-endpoint`. The
+rules are V1 to V11 of docs/protocol.md. This file adds what Raft leaves to its user:
 
     finding       A new agent asks every address that it knows, and joins the council that answers.
     founding      If none answers, the agent at the endpoint creates a council (search.py).
-    inviting      A leader keeps polling the endpoint, and the addresses of lost nodes.
+    inviting      A leader polls the endpoints and lost nodes, so that a new agent there finds it.
     giving way    If two councils meet, one whose job holds no state yet merges into the other.
     other jobs    Jobs with the same token and id are told apart by their endpoints.
     the voters    A leader replaces voters that are gone or leaving (voters.py).
@@ -53,7 +53,8 @@ ABSENT_MAX = 16
 HINTS_MAX = 16
 ENDPOINTS_MAX = 64
 OTHER_JOBS_MAX = 16
-# A forced lead raises the term past the next multiple of this number, which no election reaches.
+# A forced lead raises the term past the next multiple of this number. An election raises the term
+# by only one, so the old council's elections never catch up.
 TERMS_PER_ERA = 1 << 32
 
 
@@ -68,7 +69,8 @@ class CouncilConfig:
     listed: tuple[str, ...] = ()
     # This node has seen the job's voters at these addresses.
     remembered: tuple[str, ...] = ()
-    # How long an agent at an endpoint waits before it may found a council. None means never.
+    # How long this agent waits before it may found a council. It is None if the agent listens at no
+    # endpoint. Such an agent neither founds a council nor forces the lead of its own accord.
     founds_after_s: float | None = None
     # Whether this agent is willing to be a voter.
     volunteers: bool = True
@@ -102,7 +104,7 @@ Event = Letter | NoAnswer | Leave | ForceLead
 
 
 class _Precedence(NamedTuple):
-    """When two councils meet, the one with the higher precedence stays."""
+    """When two councils meet, the one with the higher precedence stays. Earlier fields go first."""
 
     trains: bool
     has_leader: bool
@@ -116,6 +118,7 @@ class Council:
 
     def __init__(self, config: CouncilConfig, now: float, raft_type: type[Raft] = Raft) -> None:
         self._config = config
+        # The simulator passes subclasses of Raft here.
         self._raft_type = raft_type
         self._is_volunteer = config.volunteers
         self._started_at = now
@@ -150,8 +153,10 @@ class Council:
         self._attendance = Attendance((), now)
         # When a leader was last known.
         self.leader_known_at = now
-        # What each voter's address has answered since then, by the voter's id. False: the voter
-        # itself has answered. True: a new agent has, so the voter is dead. No entry: no answer.
+        # Who has answered at each voter's address since `leader_known_at`, by the voter's id:
+        #     False     the voter itself, so it lives
+        #     True      a new agent, so the voter is dead
+        #     no entry  nobody, so the voter may be dead or only cut off
         self._is_dead: dict[str, bool] = {}
 
     @property
@@ -167,6 +172,7 @@ class Council:
     def may_exit(self, now: float) -> bool:
         """Return whether this agent can end without costing the others their majority."""
         if self.raft.leads:
+            # A leader stays until it has handed over, unless nobody is left to hand over to.
             return self.voters == (self.me,) and not self._successors(now)
         # Only a leader can remove this agent from the voters. Without one, waiting is in vain.
         is_in_vain = self.raft.leader is None and now >= self.leader_known_at + 2 * POLL_S
@@ -250,27 +256,30 @@ class Council:
         if isinstance(body, View):
             return out + self._on_view(letter, body, now)
         if is_for_another or letter.council != self.id:
+            # This Raft message is not for our Raft. But its sender may know a council to join.
             self._hinted_addresses[sender.address] = None
             return out
         self._attendance.heard(sender, now)
         could_change_voters = self.raft.may_change_voters
         out += self._posts(self.raft.receive(sender, body, now))
         if self.raft.may_change_voters and not could_change_voters:
-            # The next change of the voters need not wait for the next poll.
+            # This message has committed the entry that the next change of the voters waited for.
+            # Have `tick` make that change now.
             self._poll_at = now
         return out
 
     def _on_view(self, letter: Letter, view: View, now: float) -> list[Post]:
         sender = letter.sender
         if sender.id == self.me.id:
-            # This agent has polled itself, under another of its addresses. Noted as empty, that
-            # address would count as one more node without a council.
+            # This agent has polled itself, under another of its addresses. With `note_empty`, the
+            # search would count this node twice among those without a council.
             self.search.note_silent(view.asked_at)
             return []
         if view.is_answer:
             self._track_other_jobs(view)
         if letter.council != self.id and self._gives_way_to(letter.council, view):
-            # Take a new id: this agent's votes in its old council must not count if it returns.
+            # `_enter` forgets this agent's Raft votes. If it ever returns to its old council, it
+            # must not count as the voter that cast them. So it takes a new id.
             me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
             self._enter(letter.council, me, now)
             self._poll_at = now
@@ -281,6 +290,7 @@ class Council:
             if view.is_answer:
                 out += self._change_voters(now, just_heard=sender)
         elif not self.id:
+            # We have no council, and the sender has none that we would join.
             self.search.note_empty(view.asked_at if view.is_answer else sender.address)
         if not view.is_answer:
             out.append(self._post(sender.address, "", self._view(view.asked_at, is_answer=True)))
@@ -313,18 +323,23 @@ class Council:
     def _is_of_this_job(self, view: View) -> bool:
         """Return whether the view's sender runs this job, and not another with its token and id.
 
-        An endpoint in common proves it. So does a question that was sent to one agent's endpoint,
-        and has reached the other agent at its own: that is one endpoint in two spellings.
+        An endpoint in common proves it, but one endpoint may have two spellings. Suppose agent A
+        has the endpoint "node0:29400", and B has "10.0.0.1:29400". A polls its endpoint, and that
+        reaches B, which listens at its own endpoint. Then both spellings name the same place.
         """
         if any(endpoint in self._endpoints for endpoint in view.endpoints):
             return True
         if not view.is_answer:
+            # We are B if the sender has polled its own endpoint, and we listen at ours.
             return view.asked_at in view.endpoints and self._config.is_at_endpoint
         if view.asked_at not in self._endpoints:
             return False
-        # A new node may be given any living node of the job as its endpoint, so it accepts this
-        # answer. A node that remembers voters has been in the job, which therefore knows its
-        # endpoints. The sender knows none of them, so that machine now runs another job.
+        # We are A: we have polled our endpoint. If the sender listens at its own, it is B.
+        # Otherwise it is some other node of its job, and there are two cases:
+        # - We remember no voters, so we are new. A new node may be given any living node of the job
+        #   as its endpoint, so we accept the sender.
+        # - We remember voters, so we have been in our job, and our job knows our endpoints. The
+        #   sender knows none of them, so its machine now runs another job.
         return view.is_at_endpoint or not self._config.remembered
 
     def _gives_way_to(self, council: str, view: View) -> bool:
@@ -338,6 +353,7 @@ class Council:
             return False
         if not self.id:
             return True
+        # We leave our council only while our job holds no state, and not for a job that has ended.
         if self.phase is not JobPhase.NEW or view.phase is JobPhase.ENDED:
             return False
         # Both councils make the same comparison, so one of them stays. Usually that is the older.
@@ -403,7 +419,9 @@ class Council:
     def _should_force_lead(self, now: float) -> bool:
         """Return whether this agent is to force the lead, since no election can ever succeed.
 
-        That needs an answer from every voter's address, and proof that half or more are dead.
+        That needs an answer from every voter's address, and proof that half or more are dead. As
+        with founding, only an agent at an endpoint does it, and it adds its `founds_after_s` to the
+        wait. So the agents at several endpoints do not all force the lead at once.
         """
         after_s = self._config.founds_after_s
         if after_s is None or not self._is_volunteer or not self.voters:
@@ -419,20 +437,22 @@ class Council:
     def _force_lead(self, now: float, *, is_ordered: bool) -> None:
         """Become the only voter, in a term that every agent of the old council will follow.
 
-        The dead voters may have committed a newer record than this agent's. Unless the operator
-        gave the order, the lighthouse therefore begins without a record, and waits to hear from
-        every group.
+        The dead voters may have committed a newer record than this agent's. So the lighthouse
+        begins without a record, and waits to hear from every group. The record is kept only if the
+        operator gave the order and this agent is a voter, since Raft sends records only to voters.
         """
         entry = self.raft.entry
         has_record = is_ordered and self.me in self.voters
         if not has_record:
             entry = Entry(is_record_lost=self.phase is JobPhase.TRAINS)
-        # Former voters are invited too, since they may never have heard of this agent.
+        # The former voters may never have heard of this agent, and then would not poll it. So they
+        # go into `absent`, whose addresses the leader polls.
         lost = tuple(address for address in self._voter_addresses if address != self.me.address)
         entry = msgspec.structs.replace(
             entry, absent=self._add_stable_addresses(entry.absent, lost)
         )
-        # Two agents that force the lead at once must not get the same term.
+        # Two agents that force the lead at once must not get the same term. So each adds a hash of
+        # its id to the next multiple of TERMS_PER_ERA.
         digest = hashlib.blake2b(self.me.id.encode(), digest_size=3).digest()
         next_era = self.raft.term // TERMS_PER_ERA + 1
         term = next_era * TERMS_PER_ERA + int.from_bytes(digest, "big")
@@ -470,20 +490,23 @@ class Council:
     ) -> tuple[str, ...]:
         """Return `known` plus those `new` addresses that have the port of an endpoint.
 
-        A restarted agent listens on such a port again. Any other port may go to another process.
+        Only those are worth polling later: an agent that restarts on that node listens on the same
+        port again. Any other port was just a free one, and may belong to another process by then.
         """
         ports = {host_and_port(endpoint)[1] for endpoint in self._config.endpoints}
         kept = [address for address in new if host_and_port(address)[1] in ports]
         return tuple(dict.fromkeys((*known, *kept)))[-ABSENT_MAX:]
 
     def _successors(self, now: float) -> list[Peer]:
+        """Return the agents that could take the lead from us: they answer, and want to vote."""
         return self._attendance.volunteers(self.voters, now, drop_silent=True)
 
     def _change_voters(self, now: float, just_heard: Peer | None) -> list[Post]:
         """Make the next change of the voters, if one is due.
 
-        Adding an agent that has just died could cost the majority. So the agent is polled first,
-        and becomes a voter when its answer comes.
+        Adding an agent that has just died could cost the majority. So an addition takes two calls.
+        The periodic call, with `just_heard=None`, only polls the agent. When its answer comes, this
+        is called with that agent as `just_heard`, and adds it.
         """
         if not self.raft.may_change_voters:
             return []
@@ -492,7 +515,8 @@ class Council:
             volunteers = self._attendance.volunteers(current, now, drop_silent=False)
             wanted = wanted_voters(self.me, volunteers)
         else:
-            # This agent leaves, and needs one voter to hand over to.
+            # This agent leaves, and needs a voter to hand over to. Keep the voters that could take
+            # the lead. If there is none, add one agent that could.
             successors = self._successors(now)
             staying = [peer for peer in successors if peer in current]
             wanted = [self.me, *(staying or successors[:1])]
@@ -504,7 +528,7 @@ class Council:
         if added is None or added == just_heard:
             return self._posts(self.raft.change_voters(voters, now))
         if just_heard is not None:
-            # Another agent has answered. Only the periodic call, without `just_heard`, polls.
+            # The answer is not from the agent to be added. Leave the polling to the periodic call.
             return []
         return [self._poll(added.address, added.id)]
 
@@ -515,6 +539,6 @@ def _phase_of(entry: Entry) -> JobPhase:
         return JobPhase.TRAINS if entry.is_record_lost else JobPhase.NEW
     if record.ended:
         return JobPhase.ENDED
-    # `forgotten` names the groups outside of the record's quorum that may hold state. An empty
-    # tuple counts too: it means that their names are unknown.
+    # Some group may hold state if a history has begun, or if `forgotten` is not None. `forgotten`
+    # names such groups outside of the record's quorum. It is empty if their names are unknown.
     return JobPhase.TRAINS if record.history or record.forgotten is not None else JobPhase.NEW

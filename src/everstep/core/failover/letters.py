@@ -30,7 +30,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     record: JournalRecord | None = None
     # True if the job may have had a record that was lost with the voters that held it.
     is_record_lost: bool = False
-    # The addresses of lost nodes, oldest first. The leader keeps polling them.
+    # The addresses of lost nodes, oldest first. The leader keeps polling them, so that an agent
+    # which starts there again finds the council.
     absent: tuple[str, ...] = ()
 
     @property
@@ -81,7 +82,8 @@ class Appended(msgspec.Struct, frozen=True, tag="appended"):
     """The answer to Append."""
 
     term: int
-    # The index of the sender's newest entry, or 0 if the entry is from an earlier term.
+    # The index of the sender's newest entry. It is 0 if that entry is from an earlier term, since
+    # the index of another leader's entry says nothing about the entries of this leader.
     index: int
 
 
@@ -113,7 +115,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
     volunteers: bool = False
     # The addresses that the agents of the sender's job were given as `--rdzv-endpoint`.
     endpoints: tuple[str, ...] = ()
-    # The sender listens at one of them.
+    # The sender itself listens at an address of its `--rdzv-endpoint`.
     is_at_endpoint: bool = False
 
 

@@ -93,7 +93,8 @@ class Raft:
         # While this agent leads, a majority holds its entries up to this index.
         self.committed = 0
         self._progress: dict[str, Progress] = {}
-        # The voters may change once the entry of this index is committed.
+        # The index of this leader's first entry, or of its latest change of the voters. The voters
+        # may not change again until that entry is committed.
         self._voters_change_index = 0
 
     @property
@@ -121,8 +122,9 @@ class Raft:
             return []
         if self.leads:
             return self._heartbeat(now, lateness)
-        # Only an agent that collects votes has a deadline before `_election_at`: to ask again.
         if now < self._election_at:
+            # The deadline that has passed is `_resend_at`. So this agent is collecting votes, and
+            # it is time to repeat its request.
             return self._request_votes(now)
         if lateness > LATE_S and not self._is_election_postponed:
             # This process was paused, so the leader's messages may still be waiting to be read.
@@ -178,6 +180,7 @@ class Raft:
         return Appended(self.term, index=self.entry.index if is_of_this_term else 0)
 
     def _stagger_s(self) -> float:
+        """Return this voter's extra delay before an election (see STAGGER_S)."""
         successors = [voter for voter in self.entry.voters if voter != self.leader]
         return STAGGER_S * successors.index(self.me) if self.me in successors else 0.0
 
@@ -230,6 +233,7 @@ class Raft:
         return self._campaign(request, now)
 
     def _campaign(self, request: AskVote, now: float) -> Outgoing:
+        """Ask the other voters, and count our own vote. A sole voter thereby wins at once."""
         self._vote_request = request
         self._granted = set()
         self._election_at = now + CAMPAIGN_S + self._stagger_s()
@@ -275,7 +279,11 @@ class Raft:
         self._become_leader(now)
 
     def _become_leader(self, now: float) -> Outgoing:
-        """Become the leader, and add an entry. Earlier terms' entries commit together with it."""
+        """Become the leader, and write the newest entry again in the new term.
+
+        A Raft leader may commit only entries of its own term. This copy commits the state that the
+        leader has inherited.
+        """
         self.role = Role.LEADER
         self.leader = self.me
         self._vote_request = None
@@ -296,7 +304,7 @@ class Raft:
 
     @property
     def may_change_voters(self) -> bool:
-        """Whether the last change of voters and an entry of this leader's term are committed."""
+        """Whether this agent leads, and its first entry and last change of voters are committed."""
         return self.leads and self.committed >= self._voters_change_index
 
     def change_voters(self, voters: tuple[Peer, ...], now: float) -> Outgoing:
@@ -344,6 +352,7 @@ class Raft:
 
     def _commit(self) -> None:
         held = [self.entry.index, *(progress.index for progress in self._progress.values())]
+        # If five voters hold the indexes 9, 9, 7, 4 and 0, a majority of three has reached 7.
         held_by_majority = sorted(held, reverse=True)[self._majority - 1]
         self.committed = max(self.committed, held_by_majority)
 

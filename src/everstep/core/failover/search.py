@@ -23,6 +23,7 @@ class Search:
         self._without_council.add(address)
 
     def note_silent(self, address: str) -> None:
+        """Note that this address was tried, but that it is unknown whether a council is there."""
         self._pending.discard(address)
         # An earlier answer from this address no longer counts.
         self._without_council.discard(address)
@@ -41,8 +42,10 @@ class Search:
     def allows_founding(self) -> bool:
         """Whether all addresses have been tried, and this node is not the one that is cut off.
 
-        A silent voter may still be in a council, but it may also be off for good. So founding is
-        allowed if the nodes known to have no council, including this one, outnumber silent voters.
+        A silent voter may be off for good, and then waiting for it is in vain. But it may also
+        train on behind a broken network, and then a new council would be a second one. So we count.
+        Founding is allowed if the nodes known to have no council, including this one, outnumber the
+        silent voters. With two silent voters, this node needs two more nodes without a council.
         """
         nodes_without_council = len(self._without_council) + 1
         return self.is_complete and len(self.silent_voters) < nodes_without_council

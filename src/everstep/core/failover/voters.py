@@ -1,8 +1,8 @@
 """Decides which agents are to be voters (rule V5 of docs/protocol.md).
 
 The *voters* are the agents that run Raft. Their number is odd, since four voters survive no more
-failures than three do. In a job of two nodes only the leader votes, so that it keeps its majority
-when the other node dies. With two voters it would lose the majority.
+failures than three do. So in a job of two nodes only the leader votes. It then keeps its majority
+when the other node dies, which it would not with two voters.
 """
 
 from collections.abc import Collection, Sequence
@@ -35,8 +35,8 @@ def next_voters(
 ) -> tuple[Peer, ...] | None:
     """Return the voters after one change towards `wanted`, or None if there is none to make.
 
-    A change takes effect as soon as it is written. So a change is made only if the voters that
-    answer are a majority after it.
+    A change takes effect as soon as the leader writes it, and only a majority of the new voters can
+    commit it. So a change is made only if the voters that answer are such a majority.
     """
     unwanted = [voter for voter in voters if voter not in wanted]
     # Voters that do not answer sort first, so they are removed first.

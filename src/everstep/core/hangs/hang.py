@@ -4,31 +4,29 @@ Each rank records its heartbeats and its open *sections* (named parts of the scr
 shared memory (monitor/page.py). Polling that page and /proc gives a `View` of the rank. Its limits
 (timeouts) are either configured or learned (limits.py).
 
-`HangJudge` has a rank polled only when a deadline may have passed. `due` returns the ranks to poll.
-`receive` takes their views, judges them, and schedules the next poll:
+The *monitor* (monitor/reader.py, in the agent) does the polling. It asks `HangJudge.due` which
+ranks to poll, and passes their views to `receive`, which judges them and schedules the next poll.
 
-- An activity with a limit, such as an open section, has two deadlines. The *hard* one is the limit
-  itself. The *soft* one is a fraction of the limit, and makes the rank suspect.
-- An activity that began after the last poll cannot time out before the shortest limit has passed.
-  So even a rank that opens 100,000 sections a second costs only one poll per shortest limit.
+An activity with a limit, such as an open section, has two deadlines. The *soft* one comes after a
+fraction of the limit, and makes the rank suspect. The *hard* one is the limit itself. A rank
+*waits* while it is in a section that is marked as waiting for other ranks, such as a reduction.
 
 These are the rules:
 
 R1  The initial limit runs from the start of the process to its first heartbeat or section. It
     covers imports, joining and loading.
 R2  Heartbeats, sections and the time outside of sections are judged independently, each from the
-    rank's first use of it. A learned heartbeat limit is suspended during a section, and restarts
-    when the section ends. (The section may hold a long validation that was never seen before.)
+    rank's first use of it. A section may hold a long validation without heartbeats, which was never
+    seen before. So a learned heartbeat limit is suspended during a section, and restarts after it.
 R3  Every open section of every thread counts, nested or not. "Outside" means that the training
     thread is in no section.
 R4  A stopped process (state T) has a limit of its own. So has an uninterruptible one (state D)
     that uses no CPU time.
-R5  A waiting rank does not count as hung if another rank of the node blocks it. A rank blocks
-    the waiting ranks if it is not waiting itself, and has not finished a wait since they began to
-    wait. The blocking rank is judged by its own limits or, if it has none, by the waiting ranks'
-    limits. When it is found to hang, the timeouts of the waiting ranks restart.
+R5  Suppose rank 0 waits, and rank 1 of the node has not arrived at that wait. Then rank 1 *blocks*
+    rank 0, and rank 0 does not count as hung. Rank 1 is judged by its own limits or, if it has
+    none, by the limit of rank 0. When rank 1 is found to hang, the timeouts of rank 0 restart.
 R6  If the monitor itself was stopped or late, all deadlines are extended by that delay.
-R7  A rank is found to hang only once. After `forget` and `watch` it is judged anew.
+R7  A rank is found to hang only once. After `forget` and `watch` it is judged again.
 """
 
 import dataclasses
@@ -88,9 +86,11 @@ class Section(msgspec.Struct, frozen=True):
     # The section may contain any kind of work, so its duration is hard to predict. Its learned
     # limit is therefore at least `LimitPolicy.mixed_floor_s` (limits.py).
     is_mixed: bool = False
-    # This is one of the first sections of its name in the process. `mixed_floor_s` applies, too.
+    # This is one of the first sections of its name in the process, which may be much slower than
+    # later ones. Its learned limit is therefore at least `mixed_floor_s`, too.
     is_cold: bool = False
-    # Another component enforces this section's timeout, so no learned limit applies to it.
+    # Another component finds hangs in this section, as the lighthouse does for a Manager's
+    # reductions. So no learned limit applies to it.
     is_judged: bool = False
 
 
@@ -183,7 +183,8 @@ class Hung(Finding, frozen=True):
     clock: Clock
     # The ranks that wait for the hung one, each with the section in which it waits.
     waiting: tuple[tuple[int, str], ...] = ()
-    # If the hung rank has no limit of its own, this is the waiting rank that `clock` belongs to.
+    # A rank without a limit of its own is judged by the limit of a rank that waits for it (R5).
+    # Then this is that waiting rank, and `clock` is the waiting rank's too.
     blamed_by: int | None = None
 
 
@@ -248,7 +249,8 @@ class HangJudge:
     def due(self, now: float) -> list[int]:
         """Return the ranks to poll now.
 
-        If one of them may hang, all ranks are returned, to find out which rank waits for which.
+        If a due rank has passed a hard deadline according to its last view, it may hang. Then all
+        ranks are returned, since R5 needs fresh views to tell which rank waits for which.
         """
         self._record_own_pause(now)
         due = [rank for rank in self._ranks_not_hung() if now >= rank.poll_at]
@@ -259,7 +261,11 @@ class HangJudge:
         return [rank.number for rank in due]
 
     def receive(self, views: Mapping[int, View], now: float) -> list[Finding]:
-        """Judge the views of these ranks. `now` must be measured before any view was read."""
+        """Judge the views of these ranks.
+
+        `now` must be measured before any view was read. A later time could make a section look
+        overdue that has ended in time, just after its view was read.
+        """
         watched = [self._ranks[number] for number in views if number in self._ranks]
         polled = [rank for rank in watched if not rank.is_hung]
         shortest_before = self.limits.shortest()
@@ -282,6 +288,7 @@ class HangJudge:
         return [rank for rank in self._ranks.values() if not rank.is_hung]
 
     def _take_view(self, rank: _Rank, view: View, now: float) -> None:
+        # A process in state D that still uses CPU time is making progress (R4).
         works_in_kernel = view.state == _UNINTERRUPTIBLE and view.cpu_s != rank.view.cpu_s
         if view.state != rank.view.state or works_in_kernel:
             rank.state_since = now
@@ -312,6 +319,7 @@ class HangJudge:
         if (heartbeat_since := self._heartbeat_since(view)) is not None:
             add(Mechanism.HEARTBEAT, heartbeat_since, self.limits.limit(HEARTBEAT))
         for section in view.sections:
+            # Such a section is timed here only if its limit was given or calculated.
             if section.is_judged and self.limits.is_learned(section.name):
                 continue
             limit_s = self.limits.limit(section.name, section.is_mixed or section.is_cold)
@@ -335,6 +343,7 @@ class HangJudge:
         return self._deadline(rank, clock, clock.limit_s * self._policy.soft_share)
 
     def _deadline(self, rank: _Rank, clock: Clock, allowed_s: float) -> float:
+        # The monitor's own pauses since the activity began are added to the allowed time (R6).
         paused_s = sum(pause.length_s for pause in self._pauses if pause.ended_at > clock.since)
         return max(clock.since, rank.timeouts_restarted_at) + allowed_s + paused_s
 
@@ -366,7 +375,12 @@ class HangJudge:
         rank.poll_at = poll_at
 
     def _poll_interval(self, rank: _Rank) -> float:
-        """Return a polling interval short enough to catch a timeout that starts running now."""
+        """Return a polling interval short enough to catch a timeout that starts running now.
+
+        Suppose the shortest limit is 10 s, and `soft_share` is 0.5. An activity that begins after
+        this poll reaches its soft deadline in 5 s at the earliest, so the next poll can wait that
+        long. A rank that opens 100,000 sections a second thus needs no more polls than any other.
+        """
         policy = self._policy
         share = SUSPECT_POLL_SHARE if rank.is_suspect else policy.soft_share
         intervals = [POLL_MAX_S]
@@ -402,6 +416,7 @@ class HangJudge:
         blockers = self._blocking_ranks(rank, clock)
         if not blockers:
             return [self._declare_hung(rank, clock, now)]
+        # The rank only waits for others. First blame the blockers whose own limit has expired.
         overdue: list[Finding] = [
             self._declare_hung(blocker, own_clock, now)
             for blocker in blockers
@@ -416,7 +431,10 @@ class HangJudge:
         ]
 
     def _blocking_ranks(self, waiter: _Rank, clock: Clock) -> list[_Rank]:
-        """Return the ranks that block `waiter`, or [] if `clock` is for its own state T or D."""
+        """Return the ranks that block `waiter`, whose `clock` has expired.
+
+        If it has expired because `waiter` is stopped or uninterruptible, no other rank is to blame.
+        """
         if clock.mechanism in (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE):
             return []
         others = [rank for rank in self._ranks_not_hung() if rank is not waiter]
@@ -424,7 +442,11 @@ class HangJudge:
         return [rank for rank in active if _is_blocked_by(waiter, rank, clock)]
 
     def _has_limit(self, rank: _Rank) -> bool:
-        """Return whether the rank has a running timeout, or is in a section set to have none."""
+        """Return whether the rank is to be judged by its own limits (R5).
+
+        That is so if one of its timeouts is running. It is also so in a section whose limit was set
+        to None on purpose: the rank may take any time there, even while others wait for it.
+        """
         if self._clocks(rank):
             return True
         names = (section.name for section in rank.view.sections)
@@ -452,7 +474,9 @@ def _is_blocked_by(waiter: _Rank, blocker: _Rank, clock: Clock) -> bool:
     since = waiter.view.waits_since
     if since is None or blocker.view.waits_since is not None:
         return False
-    # Ranks come out of the same wait at only about the same time. So the blocker may have left the
-    # previous wait a little after the waiter entered the current one.
+    # The blocker does not wait now. Either it has not arrived yet, or it has passed this wait. It
+    # has passed if it finished a wait after the waiter began to wait. But ranks do not leave a wait
+    # at exactly the same time: the waiter may be in this wait before the blocker has left the
+    # previous one. So a wait that ended within `slack_s` still counts as the previous one.
     slack_s = clock.limit_s / 2
     return blocker.view.wait_ended_at is None or blocker.view.wait_ended_at <= since + slack_s

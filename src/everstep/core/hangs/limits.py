@@ -5,13 +5,10 @@ There is a limit for each kind of interval: for each *section* (a named part of 
 three sources, in this order of precedence:
 
 1. A script has *calculated* it from its own measurements, with a RankMonitorClient
-   (monitor/client.py). If the learned limit is longer, that one applies.
+   (monitor/client.py). Learning can still raise such a limit, but never lower it.
 2. The user has *given* it, in the agent's settings.
 3. It is *learned*: by default five times the longest interval that a rank remembers (learning.py).
-
-A remembered interval decays, with a half-life of 100 times its own length. So a single slow step is
-forgotten. A slow phase that recurs within two half-lives still stays within its limit: a quarter of
-it is remembered, and five times that is longer than the phase.
+   A remembered interval decays over time (`decayed`), so a single slow step is forgotten.
 """
 
 import dataclasses
@@ -28,7 +25,9 @@ OUTSIDE = "<outside>"
 WARM_UP = 3
 # A limit is learned once one rank has seen this many intervals after its warm-up.
 INTERVALS_MIN = 16
-# The half-life of a remembered interval, as a multiple of the interval's length.
+# The half-life of a remembered interval, as a multiple of the interval's length. Suppose a
+# validation takes 10 s. Its half-life is 1000 s, so 2.5 s of it are still remembered after 2000 s.
+# The limit is then 5 * 2.5 s = 12.5 s, and a validation that recurs by then stays within it.
 HALF_LIFE_FACTOR = 100.0
 
 
@@ -86,7 +85,8 @@ class Limits:
             calculated = self._calculated[key]
             if calculated is None or learned is None:
                 return calculated
-            # A script calculates once, from what its own rank saw. Other ranks may take longer.
+            # A script calculates once, from what its own rank saw, and other ranks may take longer.
+            # So the calculated limit only serves as the floor of the learned one.
             return learned.seconds(policy.safety_factor, floor_s=calculated)
         if key in policy.given:
             return policy.given[key]
@@ -99,11 +99,12 @@ class Limits:
     def is_learned(self, key: str) -> bool:
         """Return whether this limit is left to learning, since nobody gave or calculated it.
 
-        That is true even if nothing has been learned yet, and the key is not in `_learned`.
+        It does not tell whether a limit has been learned yet. That is `key in self._learned`.
         """
         return key not in self._calculated and key not in self._policy.given
 
     def is_unlimited_on_purpose(self, key: str) -> bool:
+        """Return whether the user or a script has set this limit to None."""
         return self.limit(key) is None and not self.is_learned(key)
 
     def shortest(self) -> float | None:
@@ -129,8 +130,9 @@ class Limits:
             return
         before = self._observed_by_rank.get(rank, {})
         seen = dict(observed)
-        # After a restart, the previous process's observations of a key count too, until the new
-        # process has seen enough intervals of that key.
+        # A restarted rank counts from 0 again, and its limits should not start over with it. So
+        # the earlier observations of a key are merged in, until the new process has seen
+        # INTERVALS_MIN intervals of that key.
         inherited = [key for key in before if key not in seen or seen[key].count < INTERVALS_MIN]
         merge(seen, [(key, before[key]) for key in inherited])
         if seen == before:

@@ -1,7 +1,7 @@
 """Reads stack traces: finds the user's own line, and tells whether a process waits for other ranks.
 
-The traces are faulthandler's. It lists the threads of a process from the youngest to the oldest,
-so the main thread comes last. It lists each thread from its innermost frame outwards.
+The traces are text from Python's faulthandler. It lists the threads of a process from the youngest
+to the oldest, so the main thread comes last. It lists each thread from its innermost frame out.
 """
 
 import re
@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 # This is the folder of Everstep's own source.
 OURS = __file__.rpartition("/core/")[0]
+# This matches the files of Python's standard library, of installed packages, and of Everstep.
 _LIBRARY_PATH = re.compile(
     rf"<frozen|.*/(site-packages|dist-packages|lib/python3[^/]*)/|{re.escape(OURS)}/"
 )
@@ -73,7 +74,10 @@ def main_thread(stacks: str) -> list[Frame]:
 
 
 def cut(stacks: str, chars_max: int) -> str:
-    """Shorten the stacks to `chars_max`: keep the main thread from its innermost frame outwards."""
+    """Shorten the stacks to `chars_max` characters, and keep as much of the main thread as fits.
+
+    The rank's other threads come before the main thread, and are dropped. Then the end is cut off.
+    """
     if len(stacks) <= chars_max:
         return stacks
     thread_starts = [found.start() for found in _THREAD_HEADING.finditer(_without_children(stacks))]
@@ -82,7 +86,10 @@ def cut(stacks: str, chars_max: int) -> str:
 
 
 def waits_for_others(stacks: str) -> bool | None:
-    """Return whether the main thread waits for other ranks, or None if the stacks do not tell."""
+    """Return whether the main thread waits for other ranks, or None if the stacks do not tell.
+
+    The innermost frame decides, apart from frames that only work on behalf of their caller.
+    """
     frames = main_thread(stacks)
     if not frames:
         return None
@@ -92,8 +99,9 @@ def waits_for_others(stacks: str) -> bool | None:
             # Such code waits on behalf of its caller, so the caller's frame decides.
             continue
         if function in _WRAPPER_FUNCTIONS:
-            # A module that is written in C has no frame of its own. So if the innermost frame is
-            # the wrapper's, the thread computes in the wrapped module.
+            # The wrapper's file may be in _WAITS_IN_FILES, but here it has called the user's
+            # module. That module has no frame of its own if it is written in C. So the thread
+            # computes, even though the innermost frame is the wrapper's.
             return False
         return any(part in file for part in _WAITS_IN_FILES) or function in _WAITS_IN_FUNCTIONS
     return False
