@@ -1,13 +1,18 @@
 """Every message between members and the lighthouse, and the effects that state machines return.
 
-Messages are tagged MessagePack maps. A receiver ignores unknown keys, and a key that is added later
-needs a default. A lighthouse serves workers and agents of the release before it and of the one
-after it. So a release raises PROTOCOL_VERSION by one at most, and sends a new kind of message, or a
-new value of an enum, only to a peer whose version knows it.
+A *link* is a connection to the lighthouse. An *effect* is an instruction that a state machine
+returns to its *shell*, the code that does I/O. A *round* is a failure round, of three messages:
 
-A *link* is a connection to the lighthouse. A *round* is a failure round: Notice freezes the
-members, so that their steps cannot advance, each answers with Ready, and Grant names the survivors.
-An *effect* is an instruction that a state machine returns to its *shell*, the code that does I/O.
+1. The lighthouse sends Notice. It *freezes* the members, so that their steps cannot advance.
+2. Each member answers with Ready, which says how far it has come.
+3. The lighthouse sends Grant, which names the survivors and says how they go on.
+
+Messages are tagged MessagePack maps. A lighthouse also serves workers and agents of the release
+before it and of the one after it. To keep that working:
+
+- A receiver ignores unknown keys, and a key that is added later needs a default.
+- A release raises PROTOCOL_VERSION by one at most.
+- A new kind of message, or a new value of an enum, is sent only to a peer whose version knows it.
 """
 
 import enum
@@ -95,7 +100,8 @@ class Activity(enum.IntEnum):
 
 # During these activities the training thread runs the user's script, and waits for nobody.
 SCRIPT_ACTIVITIES = (Activity.COMPUTING, Activity.EVALUATING)
-# A heartbeat splits the computing time into these parts, besides the script's own sections.
+# These are keys of `Heartbeat.computed_ms`, which splits up the computing time. Its other keys are
+# the names of *sections*: parts of the code that are marked by name, as with `Manager.section`.
 LOADING = "loading data"
 MODEL = "the forward and backward pass"
 EVALUATION = "evaluation"
@@ -127,15 +133,14 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     nonce: str
     # The `host:port` of the store that the member can host for a quorum's collectives.
     store: str = ""
-    # The URL of the server from which joiners fetch the member's state.
+    # The URL of the server from which joiners fetch the member's state. It is rank 0's server.
     recovery: str = ""
     # The identity of the lighthouse, from the last Welcome. It is "" in a fresh process.
     lighthouse: str = ""
     # The first step waits for this many groups. It is 0 if the number is not known.
     expected_replicas: int = 0
     min_replicas: int = 1
-    # If this is set, all groups copy one group's initial state when a new history begins. A history
-    # is an unbroken run of steps, from initial weights or from a checkpoint.
+    # If this is set, all groups copy one group's initial state when a new history begins.
     init_sync: bool = True
     # A fresh process starts from this step, because it has a checkpoint of it on disk.
     start_step: int = 0
@@ -143,14 +148,16 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     workers: tuple[str, ...] = ()
     # The member's whole quorum. It is sent only after a refusal with RefusalCode.STRANGER.
     quorum: Quorum | None = None
-    # Members of its quorum that seem dead: a failed collective or an undecided round named them.
+    # Members of its quorum that seem dead, because a failed collective or a Notice has named them.
+    # A lighthouse that has restarted waits only briefly for them to connect.
     gone: tuple[MemberId, ...] = ()
     # The file name of the script that the process runs, or "" if that is not known.
     script: str = ""
-    # The ranges of quorum ids that the lighthouse has skipped, from the last Welcome.
+    # The ranges of quorum ids that the lighthouse has skipped (core/branches.py), as the last
+    # Welcome gave them.
     gaps: tuple[Gap, ...] = ()
-    # Groups that may hold state: the first few members of the sender's quorum, or of the newest
-    # quorum that the sender has heard of.
+    # The first few members of the sender's quorum, or else of the newest quorum that it has heard
+    # of. They may hold state too, so a lighthouse that has lost its record waits for them.
     peers: tuple[str, ...] = ()
     # The newest round that the member has answered. It ignores older ones.
     round: FailureRound = NO_ROUND
@@ -159,7 +166,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     # If this group is the last one and an operator drains it, this sets how long it waits for
     # another group to take over its state.
     drain_grace_s: Seconds = 0.0
-    # The addresses at which its ranks serve their state while they train. Empty if they do not.
+    # For each rank, the address at which a group that has not joined yet can read its state while
+    # it trains (see AskDonor). This is empty if the member does not offer that.
     lends_at: tuple[str, ...] = ()
 
 
@@ -205,7 +213,7 @@ class Diverged(msgspec.Struct, frozen=True, tag="diverged"):
 
     quorum_id: QuorumId
     detail: str
-    # The sender is the one whose weights differ from the others', and it has dropped its state.
+    # The sender is the odd one out: its weights differ from the others'. It has dropped its state.
     is_odd: bool = False
 
 
@@ -218,7 +226,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     activity: Activity = Activity.STARTING
     # The seconds since the training thread last made progress.
     activity_s: Seconds = 0.0
-    # The innermost section that the script has open. A section is a named part of its code.
+    # The name of the innermost open section, or "". A member in a section never counts as stuck.
     section: str = ""
     # How many steps this process has committed itself. `step` counts those of the whole job.
     steps: int = 0
@@ -248,8 +256,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     is_away: bool = False
     # The reason why the group has stopped trying to join, or "" if it has not.
     stays_out_for: str = ""
-    # The group has rejoined after a failure, and its loop has its own step counter. So it may be
-    # waiting in a step beyond the job's last one (core/lighthouse/ending.py).
+    # The group has rejoined after a failure, and its loop counts the steps itself. That count began
+    # again with the restart, so the loop may run past the job's end (core/lighthouse/ending.py).
     may_overrun: bool = False
     # If the member's newest save has failed: how many seconds ago it began, and the reason.
     failed_save: tuple[Seconds, str] | None = None
@@ -269,6 +277,7 @@ class Goodbye(msgspec.Struct, frozen=True, tag="goodbye"):
     """The process ends; its link closes next."""
 
     reason: str = ""
+    # The member held the job's state when it left. This is False for a partial member.
     had_state: bool = False
     # An exception ends the process. The others go on at once, while it cleans up.
     is_failure: bool = False
@@ -283,7 +292,8 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     """The answer to Hello. It gives the member its id, and says how often to send heartbeats."""
 
     member: MemberId
-    # The id of the lighthouse's record of the job. A member that holds state accepts no other id.
+    # The id of the lighthouse's record of the job, which outlives a restart if the journal does.
+    # Once a member holds state, every later Welcome must bring the same id.
     lighthouse: str
     heartbeat_interval_s: Interval
     min_replicas: int = 1
@@ -313,7 +323,7 @@ class Switch(msgspec.Struct, frozen=True, tag="switch"):
     members: MembersChange
     # If the quorum begins a new history, this is that history's first lineage.
     founding: Lineage | None = None
-    # The member whose initial state all others copy. If `founding` is set and this is None, every
+    # With `founding`, this is the member whose initial state all others copy. If it is None, every
     # member keeps its own initial state.
     founder: MemberId | None = None
 
@@ -355,7 +365,7 @@ class Probe(msgspec.Struct, frozen=True, tag="probe"):
 
 
 class Refused(msgspec.Struct, frozen=True, tag="refused"):
-    """The lighthouse refuses the process. RefusalCode lists the codes that are not fatal."""
+    """The lighthouse refuses the process, which then ends unless RefusalCode says otherwise."""
 
     code: RefusalCode
     detail: str
@@ -454,8 +464,8 @@ class JournalRecord(msgspec.Struct, frozen=True):
     leaving: tuple[MemberId, ...] = ()
     # The operator has discarded the members' state, and the new history has not begun yet.
     gives_up: bool = False
-    # The groups that may hold state outside of `current`. None means that there is no such group.
-    # An empty tuple means that there may be one, but its name is unknown.
+    # The groups that may hold state outside of `current` (`JobState.missed`). None means that there
+    # is no such group. An empty tuple means that there may be one, but its name is unknown.
     forgotten: tuple[str, ...] | None = None
     # The highest quorum id ever issued. If a member knows a higher one, this record is outdated.
     newest: QuorumId = QuorumId(0, 0)

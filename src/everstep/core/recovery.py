@@ -1,8 +1,8 @@
 """Plans who sends live state to whom when a quorum starts, and describes how the transfer goes.
 
-This is rule T1 of docs/protocol.md. A member fetches the state at most once in each quorum, so the
-quorum's id identifies the recovery. Heartbeats carry the latest RecoveryReport, and an extra
-heartbeat is sent when a recovery begins and when it ends.
+In a quorum's first collective, the *barrier*, each member sends all others a Claim that says which
+state it has. From these claims every member computes the same RecoveryPlan (rule T1 of
+docs/protocol.md). A member that fetches the state shows its progress in a RecoveryReport.
 
 A *holder* is a member that has the state, and a *donor* is a holder that sends it to a joiner. A
 joiner *runs along* if it takes part in steps while it still fetches the state (member/partial.py).
@@ -33,8 +33,8 @@ class Claim(msgspec.Struct, frozen=True):
     `lineage` is None if the member has no state.
 
     `units` counts the results of the current step that the member's script has received: one for
-    each backward pass, and one for each reduction of the script's own.
-    A member that is behind gets the missing results from the others before the barrier ends.
+    each backward pass, and one for each reduction that the script has issued itself. A member with
+    fewer units than another gets the missing results from the others before the barrier ends.
     """
 
     lineage: Lineage | None
@@ -47,7 +47,8 @@ class Claim(msgspec.Struct, frozen=True):
     # The member lacks the current state, but still has the state of an earlier step in memory.
     has_older_state: bool = False
     min_replicas: int = 1
-    # The longest time that its script has lately computed between two collectives, or 0.
+    # The longest time that its script has lately computed between two collectives, or 0. A joiner
+    # that runs along compares its own first steps with this, to see if it slows the others down.
     pace_s: float = 0.0
 
 
@@ -60,9 +61,11 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     source_of: dict[int, int]
     # These ranks have the state. They are in rank order.
     holders: tuple[int, ...]
+    # The highest `units` of the holders. Every member has that many when the barrier ends.
     units: int = 0
-    # Maps each rank that runs along to its only donor. A rank that is here but not in `source_of`
-    # ran along in the previous quorum too, and needs nothing before the first step.
+    # Maps each rank that runs along to its only donor. A rank that begins to run along is in
+    # `source_of` too, since it fetches a part of the state before its first step. A rank that ran
+    # along in the previous quorum has done that already, and is only here.
     partial: dict[int, int] = {}
     # The highest `pace_s` of the holders.
     pace_s: float = 0.0
@@ -71,6 +74,8 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
         """Return the receiver's source, then other ranks that may send it parts of the state."""
         if receiver in self.partial:
             return (self.partial[receiver],)
+        # The holders' capacity is split evenly among the receivers. For example, 4 holders can
+        # serve 4 * 16 = 64 transfers, so each of 20 receivers gets 3 donors.
         fair_share = RECEIVERS_MAX * len(self.holders) // len(self.source_of)
         count = min(DONORS_MAX, max(1, fair_share))
         source_index = self.holders.index(self.source_of[receiver])
@@ -123,9 +128,11 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
 def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holder_count: int) -> bool:
     """Return whether the joiners run along (rule P1). If not, the quorum waits for the transfer.
 
-    Joiners do not run along where waiting costs nothing: before a history's first step, or while
-    the holders are too few to commit. Nor do they if there is just one holder and a joiner has an
-    older state. That state may be the only backup, and running along would overwrite it.
+    They do if every member's claim allows it, with these exceptions:
+
+    - The history has no step yet, or the holders are too few to commit. Waiting then costs nothing.
+    - There is just one holder, and a joiner has an older state. If the holder dies, that state is
+      the only one left, and running along would have overwritten it.
     """
     is_before_first_step = lineage == genesis(lineage.history, lineage.step)
     are_too_few = holder_count < max(claim.min_replicas for claim in claims)
@@ -153,6 +160,8 @@ class RecoveryOutcome(enum.IntEnum):
 class RecoveryReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """How far a member's recovery is.
 
+    A member fetches the state at most once in each quorum, so `quorum_id` identifies the recovery.
+    Heartbeats carry the latest report, and an extra one is sent when a recovery begins or ends.
     `total_bytes` is 0 until the first donor has sent the size.
     """
 

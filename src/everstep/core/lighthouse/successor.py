@@ -27,7 +27,8 @@ class Successor(LighthouseMachine):
             # its member keeps the long wait.
             if workers and all(workers):
                 self._unconfirmed_workers |= dict.fromkeys(workers, member)
-                # The member counts as without an agent until all its workers are reported.
+                # Until agents report all its workers, the member gets only a short wait. If it is
+                # evicted before any agent has named them, agents.py reports its node as dead.
                 self._workers.without_agent.add(member)
                 state.expect_back(member, now + self._config.heartbeat_timeout_s)
         return out
@@ -41,7 +42,8 @@ class Successor(LighthouseMachine):
     def _note_running(self, worker: str) -> None:
         """Give the worker's member the full `return_timeout_s`, once all its workers are reported.
 
-        A living worker may be slow to connect, because a C call holds the GIL.
+        The member is then known to live. But it may be slow to connect, for example while a C call
+        in its script holds the GIL.
         """
         state = self._state
         member = self._unconfirmed_workers.pop(worker, None)
@@ -50,7 +52,7 @@ class Successor(LighthouseMachine):
         ):
             return
         self._workers.without_agent.discard(member)
-        # Extend the wait only if the member is still awaited. The failure detector stops watching
-        # a member once it suspects it of being dead.
+        # There is no wait to extend if the member has connected, or if its short wait has run out.
+        # In the second case the failure detector suspects it, and has stopped watching it.
         if member in state.return_deadlines and self._detector.is_watched(member):
             state.expect_back(member, state.began_at + self._config.return_timeout_s)

@@ -28,7 +28,8 @@ class Rival(msgspec.Struct, frozen=True):
 def missed_groups(state: JobState, now: float) -> dict[str, float]:
     """Return the groups that the job waits for because they may hold its state, and since when."""
     if state.current is None:
-        # There is no quorum. A stranger counts as missed only once it has fallen silent.
+        # There is no quorum. `state.missed` also lists the strangers. But a stranger repeats its
+        # Hello as long as it lives, so it counts as missed only once it has fallen silent.
         missed = {name: entry.since for name, entry in state.missed.items()}
         for name, stranger in state.strangers.items():
             if stranger.is_here(now):
@@ -36,6 +37,7 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
             else:
                 missed[name] = stranger.heard_at
         return missed
+    # A job with a quorum waits for a group only during a failure round.
     if state.round is None:
         return {}
     reports = state.round.reports
@@ -43,6 +45,7 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
     missed = {}
     for member in state.known_members:
         cause = state.suspects.get(member)
+        # The member has answered the round, waits to join without state, or is proven dead.
         if member in reports or member in state.joiners or cause in KNOWN_DEAD:
             continue
         if _has_started_anew(state, member):
@@ -50,8 +53,8 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
         # Another member has the state, and the round does not wait for this one.
         if has_holder_answered and member not in state.round.unanswered:
             continue
-        # A member is missed if it has not connected since the lighthouse began, or if it seems to
-        # have failed and all others have answered the failure round.
+        # The member is missed in two cases. It has not connected since the lighthouse began (it has
+        # a return deadline). Or it is a suspect, and all others have answered the round.
         if member in state.return_deadlines or (cause is not None and not state.round.unanswered):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
@@ -63,8 +66,9 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
 def _has_started_anew(state: JobState, member: MemberId) -> bool:
     """Return whether a newer process of the member's group waits to join.
 
-    A newer process that has fallen silent is still connected, but is no longer a joiner. Then
-    founding.py does not take the member for dead and keeps waiting, so the group counts as missed.
+    It is not enough that the newer process is connected. Suppose it falls silent: its link stays
+    open, but it stops being a joiner. founding.py accepts only a joiner as proof that the old
+    member is dead, so the job keeps waiting, and the group must be shown as missed.
     """
     if not state.roster.is_replaced(member):
         return False
@@ -79,10 +83,12 @@ def has_just_begun(state: JobState, now: float) -> bool:
     if state.ended or now >= state.began_at + state.config.return_timeout_s:
         return False
     if state.current is None:
-        # The epoch grows with each start of the lighthouse. In epoch 1 nothing was loaded from the
-        # journal, so only strangers can show that there was an earlier lighthouse.
+        # `is_successor` says that the job had another lighthouse before this one. An epoch above 1
+        # shows that, since each start raises it. If the journal is lost, only strangers show it.
         is_successor = state.epoch > 1 or bool(state.strangers)
         return state.are_holders_unknown or (is_successor and bool(missed_groups(state, now)))
+    # There is a quorum. The job waits for its unheard members if a failure round misses a group, or
+    # if no group at all is connected (`roster.groups` is empty).
     is_anybody_unheard = any(member in state.return_deadlines for member in state.known_members)
     return is_anybody_unheard and (bool(missed_groups(state, now)) or not state.roster.groups)
 
@@ -140,6 +146,8 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
 
 def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
+    # The quorum's own state has no names if each of its members shares its name with a stranger.
+    # `everstep keep` would take such a name to mean the stranger, so no command is offered.
     if not rival.groups:
         return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"

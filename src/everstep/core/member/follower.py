@@ -77,8 +77,9 @@ class Follower(ReplicaState):
         self.has_everyone_left = False
         # The group is asked to leave or has left, as the leader says.
         self.is_departing = False
-        # How the leader has begun and ended attempts, by their serial numbers. The leader may be
-        # one ahead, after an eviction that this rank's script has yet to notice.
+        # How the leader has begun and ended attempts, by their serial numbers. These are dicts
+        # because the leader may be one attempt ahead. After an eviction, it can begin the next
+        # attempt before this rank's script has learned how the last one ended.
         self._began: dict[int, Beginning] = {}
         self._decided: dict[int, Outcome] = {}
         self._attempts_ended = 0
@@ -88,9 +89,11 @@ class Follower(ReplicaState):
         self._severed: QuorumId | None = None
         # Every rank has fetched its part of the state, and this rank has yet to apply its part.
         self._has_to_apply = False
+        # The vote has shown that weights differ, and every rank must find out whose.
         self._is_comparing = False
-        # Maps each type of event to the quorum or attempt in which this rank last reported it to
-        # the leader. For UnitReduced the value is the attempt and the unit.
+        # What this rank has reported to the leader, so that it makes no move twice. Each type of
+        # event maps to the occasion of its last report: a quorum's id, or an attempt's StepKey.
+        # For UnitReduced the occasion is the StepKey and the unit's number.
         self._reported: dict[type, object] = {}
 
     def receive(self, event: ToFollower | ReplicaEvent, now: float) -> list[Effect]:  # noqa: ARG002
@@ -120,6 +123,7 @@ class Follower(ReplicaState):
     def beat(self, now: float) -> RankBeat:
         """Return what this rank's training thread does, for the group's heartbeat."""
         heartbeat = self.heartbeat(now)
+        # This schedules nothing. `heartbeat` only uses it to notice that the process was paused.
         self._next_beat_at = now + self.beat_interval_s
         return RankBeat(
             heartbeat.activity,
@@ -193,6 +197,7 @@ class Follower(ReplicaState):
 
     @property
     def _serial_number(self) -> int:
+        """The number of this rank's current or next attempt, as Began and Decided count them."""
         return self._attempts_ended + 1
 
     def _adopt_view(self, view: View) -> list[Effect]:
@@ -202,12 +207,13 @@ class Follower(ReplicaState):
             self.stopwatch.steps += 1
         gets_state = not had_state and view.lineage is not None
         has_fetched = self._has_reported(StateRecovered, view.quorum_id)
-        # If the group gets a lineage without having fetched anything in this quorum, it starts the
-        # job from its own initial state. Then there is nothing to apply.
+        # A lineage that appears after this rank's fetch means that all ranks have fetched their
+        # parts. One that appears without a fetch means that the group begins a history from its own
+        # initial state, and then there is nothing to apply.
         if gets_state and has_fetched:
             self._has_to_apply = True
         if had_state and view.evictions != self.evictions:
-            # The group has lost its state.
+            # The group has lost its state. `given_in` says why the attempt is remembered.
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
         is_new_round = view.round != self.round
         self._copy_fields(view)
@@ -246,7 +252,8 @@ class Follower(ReplicaState):
         self.needs_all_at_once = view.needs_all_at_once
         self.donor = view.donor
         self.donors_named = view.donors_named
-        # The leader may have sent this view before it heard of this rank's own failure.
+        # If a collective has failed on this rank, it stays in doubt even if the view does not say
+        # so. The leader may have sent the view before it got this rank's report.
         has_failed = self._has_reported(CollectiveFailed, view.quorum_id)
         self._resend_failure_at = _ANY_TIME if view.is_in_doubt or has_failed else None
 

@@ -4,7 +4,7 @@ The other ranks are its followers (follower.py). The leader collects their repor
 rules of replica.py for the whole group:
 
     barrier ended, gradients reduced    counts when all ranks have reported it
-    state recovered                     counts when all ranks have fetched it; then they apply it
+    state recovered                     counts when all ranks have fetched it; then they load it
     vote                                is cast when all ballots are in, and is ok if they all are
     collective failed, drain, setback   counts at once, whichever rank reports it
     Ready (in a failure round)          is sent when all ranks have aborted their collectives
@@ -95,7 +95,7 @@ class Leader(Replica):
         # The events that the ranks have reported, by the event's type and then by rank. An event
         # that belongs to a quorum or an attempt is forgotten when that is over.
         self._reports: collections.defaultdict[type, dict[int, Any]] = collections.defaultdict(dict)
-        # The quorum and the attempt that `_reports` belong to.
+        # The quorum and the attempt that `_reports` belong to. `_forget_what_is_over` updates them.
         self._quorum_id: QuorumId | None = None
         self._step_key: StepKey | None = None
         # This tracks the followers' heartbeats, and holds back messages to the lighthouse while the
@@ -126,6 +126,7 @@ class Leader(Replica):
         return self._adapt_to_group(super().show_recovery(report, now), now)
 
     def _computing_s(self, now: float) -> float:
+        """Return the longest time that any rank's script has computed without a collective."""
         beats = self._vouching.beats.values()
         of_followers = [beat.activity_s for beat in beats if beat.activity is Activity.COMPUTING]
         return max([super()._computing_s(now), *of_followers])
@@ -186,6 +187,7 @@ class Leader(Replica):
         """Handle an event of the leader's own process, or a message of the lighthouse."""
         match event:
             case ReadyToJoin(start_step):
+                # Only the leader's start step counts, so it is set before the followers report.
                 self._set_start_step(start_step)
             case Applied():
                 self._has_to_apply = False
@@ -224,6 +226,7 @@ class Leader(Replica):
             self.has_left = True
             return []
         if isinstance(event, CollectiveFailed | AskToLeave | StepAside | LookForDonor):
+            # These count at once, whichever rank reports them.
             return super().receive(event, now)
         if not self._is_current(event, key):
             return []
@@ -260,7 +263,8 @@ class Leader(Replica):
                 # Only the leader's own report has the members' claims about their state.
                 return super().receive(reports[LEADER_RANK], now)
             case StateRecovered() if self.lineage is None:
-                # A joiner has no lineage. This event sets it, unless replica.py ignores the event.
+                # If replica.py accepts the event, it sets the lineage, and every rank must then
+                # load what it has fetched. The followers see the lineage in the next View.
                 out = super().receive(event, now)
                 self._has_to_apply |= self.lineage is not None
                 # The heartbeat shows at once that the group's recovery has ended.
@@ -275,6 +279,7 @@ class Leader(Replica):
                 has_finished = all(report.has_finished for report in reports.values())
                 leave = Leave(reports[LEADER_RANK].reason, has_finished)
                 return [*super().receive(leave, now), Tell(AllLeft())]
+        # Ballots need no action here. The training thread casts the vote, in `cast_ballot`.
         return []
 
     def _adapt_to_group(self, effects: list[Effect], now: float) -> list[Effect]:
@@ -293,8 +298,8 @@ class Leader(Replica):
                 out.append(effect)
             elif not isinstance(effect, Send) or self._vouching.may_send(effect, now):
                 out.append(effect)
-        # While the connection to the lighthouse is up, send a held-back Ready or Hello that is due.
-        # replica.py answers LinkUp with a new Hello.
+        # A Ready or Hello that was held back may be allowed now. It is built again, from the
+        # current state. Feeding LinkUp is the way to get a Hello from replica.py.
         if self._is_link_up:
             if self._vouching.pop_due_ready(self.round):
                 out += self._send(Ready(self.round, self.report()))
@@ -327,8 +332,10 @@ class Leader(Replica):
         self._step_key = key
 
     def _view(self) -> View:
-        # Without a lighthouse, the quorum exists before the step of the newest checkpoint is known.
-        # The followers must not see it until then.
+        """Return the state that the followers copy."""
+        # A group without a lighthouse has its quorum and lineage from the start. But the lineage's
+        # step is right only once the leader's ReadyToJoin has named the newest checkpoint. Until
+        # then both are hidden, so that no follower begins at the wrong step.
         is_hidden = self._is_alone and LEADER_RANK not in self._reports[ReadyToJoin]
         quorum = None if is_hidden else self.quorum
         return View(
@@ -361,7 +368,10 @@ class Leader(Replica):
 
 
 def _worst_difference(by_rank: Mapping[int, Compared]) -> Compared:
-    """Return the highest difference. Among equal ones, prefer a detail, and then a low rank."""
+    """Return the rank's report with the highest Difference, which then counts for the group.
+
+    Among equal reports, one with a `detail` wins, and then the one from the lowest rank.
+    """
     in_order = [compared for _, compared in sorted(by_rank.items())]
     return max(in_order, key=lambda compared: (compared.difference, bool(compared.detail)))
 

@@ -10,7 +10,7 @@ from everstep.core.messages import Cause, Log
 
 
 class NothingLeftToDo(Log, frozen=True, kw_only=True):
-    """The job has finished without this group. `detail` is the lighthouse's explanation."""
+    """The job has finished without this group. `detail` explains that to the user."""
 
     detail: str
 

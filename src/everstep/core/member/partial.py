@@ -20,17 +20,21 @@ import enum
 SETBACKS_MAX = 3
 # The first steps of a process are cold: they import, allocate and compile.
 COLD_STEPS = 2
-# In a cold step, a partial member is *late* if it computes longer than the whole members by more
-# than this fraction.
+# The others wait for a partial member in every collective. So in a cold step it is *late*, and
+# steps aside, once it has computed longer than the whole members do, by more than this fraction.
 LATE_MARGIN = 0.1
-# Computing for less than this is never late. A rejoin would cost the others about as much time.
+# A member that has computed for less than this is never late. Stepping aside and joining again
+# would cost the others about as much time as they lose by waiting.
 LATE_FLOOR_S = 0.25
 # The interval at which a partial member checks whether it is late.
 LATENESS_CHECK_S = 0.01
 
 
 class Standing(enum.IntEnum):
-    """A partial member's progress, sent with its vote. A group sends the lowest of its ranks'."""
+    """A partial member's progress, which it sends with its vote.
+
+    A group of several ranks sends the standing of the rank that is furthest behind.
+    """
 
     # It has not voted in this quorum yet.
     ENTERED = 0
@@ -45,11 +49,13 @@ class Standing(enum.IntEnum):
 class Setback(enum.IntEnum):
     """Why a group steps aside."""
 
-    # Its first steps take long.
+    # Its first steps take long. This is also used where the group has merely joined at a bad
+    # moment, because this kind never makes it stay out.
     LATE = 0
     # Its donor could not provide the state.
     NOT_LENT = 1
-    # Its state does not become equal to the donor's, or does not stay equal.
+    # Its state does not become equal to the donor's, or does not stay equal. This has nothing to do
+    # with being *settled* in a quorum (replica.py).
     UNSETTLED = 2
     # Its script does something different from the other members' scripts.
     ELSEWHERE = 3
@@ -84,9 +90,11 @@ class Setbacks:
         return self._counts[Setback.UNSETTLED] > 0
 
     def patience_s(self, pace_s: float) -> float:
-        """Return how long a cold step may compute between collectives, if the others take `pace_s`.
+        """Return how long this member may compute between two collectives of a cold step.
 
-        The margin doubles with each LATE setback, since some groups never get faster.
+        `pace_s` is how long the whole members compute. The margin and the floor double with each
+        LATE setback, so that a group that never gets faster still joins in the end. With a `pace_s`
+        of 10 s, the result is 11 s at first, then 12 s, then 14 s.
         """
         factor = 2.0 ** self._counts[Setback.LATE]
         return max(pace_s * (1 + LATE_MARGIN * factor), LATE_FLOOR_S * factor)

@@ -1,16 +1,16 @@
 """The state machine by which a replica group follows the protocol: it joins, votes and recovers.
 
 Labels such as T1, L7 and P3 name rules in docs/protocol.md. T rules run on the training thread, L
-rules on the link thread, and P rules concern partial members (partial.py). Three words recur:
+rules on the link thread, and P rules concern partial members (partial.py). These words recur:
 
 - *Frozen*: after a failure the lighthouse sends a Notice. The member then aborts its collectives,
   and accepts no result until the lighthouse's decision arrives, which is called a Grant.
+- *In doubt*: the member has reported a failure itself, and waits for the lighthouse's decision.
 - *Barrier*: the first collective of a new quorum, in which the members compare their states.
 - *Settled*: the member has passed that barrier and has the state, so it can reduce and vote.
-
-A member whose `lineage` is None has no state: it has yet to join, or it was evicted. If it
-may have voted in its last quorum all the same, it reports `has_dropped` (P1). A joiner that has
-stepped aside is *away*: it is not let in until its script begins another iteration (P5).
+- *Without state*: `holds_state` is False. Either `lineage` is None, because the member has yet to
+  join or has dropped its state. Or it is a partial member, whose `lineage` only follows the steps.
+- *Away*: a joiner has stepped aside, and is not let in until its script begins another iteration.
 
 Each replica group has one such machine, in its leader (rank 0). Two threads share it under one
 lock, and every call is one critical section:
@@ -32,10 +32,10 @@ A step goes through these phases. After the vote, the next step or the next atte
 A Notice freezes the machine wherever it is. The round's Grant then says how the step goes on, in a
 new quorum. The table of all transitions is in replica_state.py.
 
-The results of a unit, such as the reductions of one `backward()`, are final once any script has
-seen them. Counting a unit, freezing and answering a Notice all happen under the lock. In the
-barrier of the next quorum, a member with fewer units receives the missing results from the others
-(`Claim.units`). So nothing that a script has seen is ever reduced again.
+A result that any script has seen is final, and is never reduced again. Suppose that a group dies
+when member A has completed a unit, such as the reductions of one `backward()`, and member B has
+not. A has counted the unit in `units`, and its script has the results. B freezes without counting
+it. In the barrier of the next quorum the two compare their counts, and B gets A's results.
 """
 
 import dataclasses
@@ -157,7 +157,8 @@ class Replica(ReplicaState):
                 return self._state_recovered(quorum_id)
             case UnitReduced(quorum_id, unit):
                 if self._is_live(quorum_id) and self.phase is Phase.RUNNING and unit == self.units:
-                    # No Notice can intervene under the lock. The results are final from now (T2).
+                    # The results are final from now on (T2). The lock keeps a Notice from freezing
+                    # the member between the check above and this count.
                     self.units += 1
                 return []
             case VoteEnded():
@@ -280,7 +281,8 @@ class Replica(ReplicaState):
             )
         was_welcomed = self.member.incarnation > 0 and message.lighthouse == self.lighthouse
         if was_welcomed and message.member != self.member:
-            # This answers a Hello from before an eviction. The newer Hello is answered next.
+            # The member was evicted after its Hello, and has sent another one under its new
+            # incarnation. This Welcome answers the old Hello, and the next one answers the new.
             return []
         if message.lighthouse != self.lighthouse:
             # Drop the cached member lists: the new lighthouse does not know those quorums.
@@ -330,7 +332,8 @@ class Replica(ReplicaState):
             return []
         next_quorum = self._resolve(grant.quorum_id, grant.members)
         if next_quorum is None:
-            # The members came as a difference from a list that this member does not have.
+            # The members came as a difference from a list that this member does not have. A Hello
+            # from a frozen member makes the lighthouse hold another round.
             return self._send(self.hello())
         if not next_quorum.is_member(self.member):
             raise LocalProtocolError(
@@ -353,7 +356,12 @@ class Replica(ReplicaState):
         return [RoundDecided("granted", fields)]
 
     def _apply_action(self, grant: Grant) -> str:
-        """Commit, abort or go on with the step. Return the name of that action, for the log."""
+        """Commit, abort or go on with the step. Return the name of that action, for the log.
+
+        A failure can strike when the vote has ended on some members only. A member on which it has
+        not ended is then one step or one attempt behind the Grant, and catches up by a *late*
+        commit or abort. That is all it has to do, since the Grant's action is then always GO_ON.
+        """
         action_name = grant.action.name.lower()
         if self.step < grant.step:
             # Others have seen the vote commit, so this member must have voted ok on that step.
@@ -385,12 +393,15 @@ class Replica(ReplicaState):
         if self.quorum is not None and next_quorum.id <= self.quorum.id:
             return []
         if self._left_quorum is not None and next_quorum.id <= self._left_quorum:
-            # This member has aborted its collectives in that quorum, and the others may be past the
-            # barrier. Only a failure round can give them all a new quorum.
+            # A joiner leaves its quorum when its link comes up again (`_link_up`), and the
+            # lighthouse then repeats the Switch. But the joiner has aborted its collectives in that
+            # quorum, and the others may be past the barrier. So it asks for a failure round, which
+            # gives them all a new quorum.
             return self._send(
                 Failed(next_quorum.id, None, "it had left this quorum while its link was down")
             )
-        # `founding` is the first lineage of a new history, or None if the quorum begins none.
+        # A group that is away must not enter, but the others already count on it. So it asks for a
+        # round that leaves it out. It does enter a quorum that begins a new history (`founding`).
         if self.is_away and switch.founding is None:
             self._left_quorum = next_quorum.id
             why = "it was invited while it was away"
@@ -400,7 +411,8 @@ class Replica(ReplicaState):
             # A new history begins, so this member's failures to join the old one no longer count.
             self.is_away = False
             self._setbacks.clear()
-        # The others copy the founder's initial state. Without a founder, each keeps its own.
+        # In a new history, the founder's initial state counts, and the others will fetch it.
+        # Without a founder, every member's own initial state counts.
         if switch.founding is not None and switch.founder in (None, self.member):
             self.lineage = switch.founding
             self._has_older_state = False
@@ -432,6 +444,7 @@ class Replica(ReplicaState):
         if message.code is not RefusalCode.EVICTED:
             self.refusal = message
             return [_log_refusal(message)]
+        # Only EVICTED is left. It is ignored if it concerns an earlier incarnation.
         if message.member != self.member:
             return []
         out: list[Effect] = [Log("evicted", {"member": str(self.member), "why": message.detail})]
@@ -449,9 +462,9 @@ class Replica(ReplicaState):
     def _refused_as_stranger(self, message: Refused) -> list[Effect]:
         """Handle a refusal by a lighthouse that does not know this member's state or quorum.
 
-        The member keeps its state and goes on as far as possible, until the next Hello asks again.
-        That Hello also lists the member's quorum, which may be all that the lighthouse lacks. So
-        the user is warned only when the same refusal comes twice.
+        The lighthouse closes the link. The member keeps its state, trains on if it can, and asks
+        again on its next link. That Hello also lists the member's quorum, which may be all that the
+        lighthouse lacks. So the user is warned only when the same refusal comes twice.
         """
         out: list[Effect] = [_log_refusal(message)]
         if self._stranger_because == message.detail:
@@ -468,7 +481,7 @@ class Replica(ReplicaState):
     def _drop_state(self) -> None:
         """Give up the state, which no longer counts. The member will fetch the others' state."""
         if self.lineage is not None:
-            # A slow rank of this group must still get the units that the other ranks were given.
+            # The script must still get the units that were counted. `given_in` says why.
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
             # The tensors of a member that was whole still hold its state, which is now outdated.
             self._has_older_state = not self.is_partial
@@ -506,8 +519,9 @@ class Replica(ReplicaState):
     def _step_aside(self, setback: Setback, detail: str, now: float) -> list[Effect]:
         """Ask for a failure round, in which this member leaves the quorum (P5).
 
-        No collective is aborted yet. The others would take an abort for a failure, and their report
-        would reach the lighthouse before this request.
+        The member waits for that round as it does after a failed collective, but it aborts no
+        collective yet. The others would take an abort for a failure, and their report would reach
+        the lighthouse before this request.
         """
         if self.holds_state or self.is_away or self.has_left or self.quorum is None:
             return []
@@ -528,7 +542,11 @@ class Replica(ReplicaState):
         ]
 
     def _give_up_place(self) -> list[Effect]:
-        """Leave the quorum, as a member without state must. A partial one drops its copy (P4)."""
+        """Leave the quorum, before telling the lighthouse that this member has no state.
+
+        If it stayed, it could get the state a moment later, and that report would be wrong. A
+        partial member also drops what it has copied so far (P4).
+        """
         out = self._leave_quorum()
         if self.is_partial:
             self._drop_state()
@@ -569,7 +587,7 @@ class Replica(ReplicaState):
                 if standing is not Standing.WHOLE
             }
         else:
-            # WHOLE falls back to CHECKING, the standing just before it.
+            # The step has aborted, so WHOLE falls back to CHECKING, the standing just before it.
             self.partial = {
                 rank: min(standing, Standing.CHECKING) for rank, standing in reported.items()
             }
@@ -588,7 +606,10 @@ class Replica(ReplicaState):
         return not proposal.members or any(map(proposal.is_member, self.whole_members))
 
     def _expected_partial_members(self, proposal: Quorum) -> dict[int, Standing]:
-        """Return who will probably run along in the proposal. Only its barrier tells for sure."""
+        """Return who will probably run along in the proposal.
+
+        This guess fills `partial` from the adoption until the barrier, which tells for sure.
+        """
         whole = set(self.whole_members)
         staying = sum(map(proposal.is_member, whole))
         if not self.runs_along or staying < self.min_replicas:
@@ -645,19 +666,21 @@ class Replica(ReplicaState):
     def cast_vote(self, ballot: Ballot) -> VoteCast | None:
         """Cast the group's vote, which cannot change afterwards within this attempt (T3).
 
-        A ballot is one rank's part of that vote. The training thread calls `cast_ballot`, which
+        A *ballot* is one rank's part of that vote. The training thread calls `cast_ballot`, which
         calls this once the ballots of all ranks are in. `ballot` then stands for all of them.
         Return None if the member cannot vote now, as after a freeze. Then call `next_move` again.
 
-        No freeze may come between this call and the start of the vote's collective. So the caller
-        starts it while it still holds the lock, or in a group that the freeze's Sever aborts.
+        The caller must then start the vote's collective, which must not run if a Notice freezes the
+        member first. So the caller either starts it while it still holds the lock, or uses the
+        quorum's process group, which the freeze aborts with Sever.
         """
         if not self._may_vote():
             return None
         assert self.quorum is not None
         # A vote that is cast again after a failure keeps its first value.
         if self.vote is None:
-            # A partial member's objection counts only against itself (P2).
+            # A partial member always votes ok (P2). If it objects to a step that then commits, it
+            # steps aside in `_vote_ended`.
             self.vote = not ballot.objection or self.is_partial
             self.objection = ballot.objection
         # This entry extends the lineage if the step commits.
@@ -680,16 +703,19 @@ class Replica(ReplicaState):
         return ballot.standing if self.is_partial else Standing.WHOLE
 
     def _may_vote(self) -> bool:
-        # *In doubt*: it has reported a failure, and the lighthouse has not decided yet.
         is_interrupted = self.is_frozen or self.is_in_doubt
         return self.is_settled and self.phase is Phase.RUNNING and not is_interrupted
 
     def _next_quorum(self, quorum: Quorum, ballot: Ballot) -> QuorumId:
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 
-        A proposal with joiners waits for the end of the script's iteration, since a joiner's script
-        starts at the beginning of an iteration (T4b). A proposal that removes all whole members
-        waits until a partial member has become whole.
+        The member puts a proposal off, by voting for the current quorum, in two cases:
+
+        - The proposal keeps only partial members, so nobody would hold the state. It waits until
+          one of them has become whole (P4).
+        - The proposal has joiners, and the script is in the middle of an iteration, such as between
+          the two optimizers of a GAN. A joiner's script starts at the top of its loop, so the
+          proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
         """
         newest = max((quorum.id, *self._proposals))
         if newest == quorum.id:
@@ -717,8 +743,10 @@ class Replica(ReplicaState):
     def _ends_with_job(self) -> bool:
         """Whether the script has begun a step beyond the job's last one (T6).
 
-        The older members have finished the job. A script whose loop tests the job's step, and not a
-        counter of its own, never gets this far and ends normally.
+        Suppose that a script loops over `range(1000)`, and its group restarts at step 600. Its loop
+        would run until step 1600, but the other groups finish at step 1000. The lighthouse then
+        *relieves* this group, which leaves instead of voting on another step. A vote that it had
+        cast before is still completed. A loop that tests the job's step never gets this far.
         """
         return self.is_relieved and self.vote is None
 
@@ -742,7 +770,8 @@ class Replica(ReplicaState):
             return []
         self.deferred_vote = None
         out: list[Effect] = []
-        # A group whose own weights differ reports that. So does the quorum's first member.
+        # All members know the result, so not all need to report it. Only a group whose own weights
+        # differ does, and the quorum's first member. Without `detail` there is nothing to report.
         differs_here = event.difference is Difference.HERE
         if event.detail and (differs_here or self.rank == 0):
             out.append(
@@ -755,6 +784,7 @@ class Replica(ReplicaState):
         if event.difference is Difference.NO_MAJORITY:
             self.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
             return out
+        # This group's weights are the wrong ones.
         aborts = self._leave_quorum()
         self._drop_state()
         self.has_dropped = True
@@ -842,7 +872,8 @@ class Replica(ReplicaState):
             return
         self.config = dataclasses.replace(self.config, start_step=step)
         if self.lineage is not None:
-            # The history has begun already: there is no lighthouse, or this member has founded it.
+            # The member has begun a history already, as its founder or without a lighthouse. No
+            # step has committed yet, so the step that the history starts from can still change.
             self.lineage = genesis(self.lineage.history, step)
 
     def _send(self, message: ToLighthouse) -> list[Effect]:

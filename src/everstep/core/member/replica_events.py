@@ -104,9 +104,10 @@ class Vote(msgspec.Struct, frozen=True):
 class Apply(msgspec.Struct, frozen=True):
     """Load the fetched state now, whatever else has happened, and report Applied.
 
-    Every rank of this group gets this move. Before loading, it joins the barrier in which the
-    donors wait, because no donor may change its state before every rank has fetched its part. A
-    group of one rank needs no such move: it joins that barrier and loads right after its fetch.
+    In a group of several ranks, each rank gets this move once all of them have fetched their parts.
+    The donors must not change their state during a fetch, so they wait in a collective meanwhile.
+    The rank first joins that collective, which releases them, and then loads the state. A group of
+    one rank needs no such move: it does both at the end of Recover.
     """
 
 
@@ -135,10 +136,11 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     reduced_in: QuorumId
     # How many members have contributed samples.
     contributors: int
-    # A digest of who contributed what, and of how each unit came about.
+    # A digest of which samples each member has contributed, and of the quorum in which each unit
+    # was reduced. It goes into the lineage.
     samples: bytes = b""
-    # A digest of only how much each member has drawn. Unlike `samples`, it must be the same on
-    # every rank of a group.
+    # A digest of only how much data each member has drawn. The ranks of a group may differ in
+    # `samples`. But if they differ in this, the group votes no.
     shares: bytes = b""
     # A digest (62 bits at most) of a part of this rank's weights, or None to skip the comparison.
     weights: int | None = None
@@ -158,7 +160,7 @@ class VoteCast(msgspec.Struct, frozen=True):
     # The quorum that this group wants for the next step. It may be the current one.
     proposal: QuorumId
     weights: int | None = None
-    # How far this group has copied the state. It is sent only if the quorum has partial members.
+    # How far this group has copied the state. It is None unless the quorum has partial members.
     standing: Standing | None = None
 
 
@@ -176,9 +178,12 @@ class LinkDown(msgspec.Struct, frozen=True):
 class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
     """The process has imported, built and registered what it trains, so it can join without delay.
 
-    `start_step` is the step of its newest checkpoint on disk, if that differs from the configured
-    one. If the *founder*, the group whose state a new job starts from, has loaded a different
-    checkpoint, it reports this event again with that checkpoint's step, outside of a failure round.
+    `start_step` is the step of its newest checkpoint on disk. With None, the configured one stays.
+
+    The event may come again, to correct that step. Suppose that a history is to begin from this
+    group's newest checkpoint, which turns out to be damaged. The group loads an older one, and
+    reports this event with that step. It must not do so during a failure round, in which it has
+    already told the lighthouse its step.
     """
 
     start_step: int | None = None
@@ -269,7 +274,8 @@ class CollectiveFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed
 class Difference(enum.IntEnum):
     """What a rank finds when the weights are compared. The highest of a group's ranks counts."""
 
-    # The weights are equal or have been made equal, or it is another group that differs.
+    # This group's weights are right. All are equal or have been made equal, or another group's
+    # weights are the wrong ones.
     NONE = 0
     # This group's weights differ from those of most others.
     HERE = 1
@@ -413,7 +419,11 @@ class RankFroze(msgspec.Struct, frozen=True, array_like=True, tag="froze"):
 
 
 class RankDid(msgspec.Struct, frozen=True, array_like=True, tag="did"):
-    """A follower reports an event of the attempt `key`. It is ignored if that attempt is over."""
+    """A follower reports an event to its leader.
+
+    A ballot, a reduced unit and a comparison come with the `key` of their attempt, and are ignored
+    if that attempt is over. For all other events `key` is None.
+    """
 
     event: RankEvent
     key: StepKey | None = None
@@ -436,7 +446,8 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     round: FailureRound
     # The newest quorum whose collectives must be aborted.
     severed: QuorumId | None
-    # The quorum's id is always sent. The quorum itself is None if the last View had the same one.
+    # Both are None if the group is in no quorum. To keep the message small, `quorum` alone is None
+    # if the last View had the same one.
     quorum_id: QuorumId | None
     quorum: Quorum | None
     lineage: Lineage | None
@@ -444,7 +455,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     # The number of final units in this attempt. Every rank's script gets them, whatever fails.
     units: int
     evictions: int
-    # The quorum's barrier has ended, and this group holds the state.
+    # The quorum's barrier has ended, and this group holds the state or runs along.
     is_settled: bool
     # The lighthouse has announced a failure (Notice), and has not granted the next quorum yet.
     is_frozen: bool
@@ -476,7 +487,8 @@ class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
 
     # Its serial number among all attempts of this start of the group, counted from 1.
     number: int
-    # The attempt itself, not a batch of data. A message's fields are never renamed.
+    # This is the attempt, not a batch of data. The name stays, since fields of messages are never
+    # renamed.
     batch: AttemptId
 
 

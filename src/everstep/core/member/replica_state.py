@@ -3,13 +3,8 @@
 The rules that react to events are in replica.py. A follower (follower.py) has this state too, and
 copies it from its leader.
 
-One table lists every transition between the phases of a step, as in h11. A transition that is not
-in the table is our own bug: it raises LocalProtocolError and changes nothing. The freeze that a
-Notice causes is not a transition: the phase stays, so that Ready can report it. Until the Grant,
-the only transitions are those of rules L2 (the Grant is applied) and L5 (the member is evicted).
-
-Labels such as L2 and T1 name rules in docs/protocol.md, which also shows the table. In the comments
-on the fields, "it" is this member.
+The top of replica.py explains the words *frozen*, *barrier*, *settled* and *in doubt*. Labels such
+as L2 and T1 name rules in docs/protocol.md. In the comments on the fields, "it" is this member.
 """
 
 import enum
@@ -74,7 +69,7 @@ THE_LIGHTHOUSE = "the lighthouse"
 # A member keeps this many member lists, so that the lighthouse may send only differences.
 LISTS_KEPT_MAX = 16
 # The maximum number of peers that a Hello names. A member sends its whole quorum only after the
-# lighthouse has refused it as a *stranger*, a member whose state the lighthouse does not know.
+# lighthouse has refused it as a stranger.
 PEERS_NAMED_MAX = 16
 
 
@@ -92,6 +87,11 @@ class Transition(enum.Enum):
     EVICTED = "L5: left out of the quorum, or found to differ from it; the state counts no more"
 
 
+# This table has every transition between the phases of a step. Any other one is our own bug: it
+# raises LocalProtocolError and changes nothing. docs/protocol.md shows the table too.
+#
+# The freeze that a Notice causes is not a transition. The phase stays, so that Ready can report it.
+# It changes again only when the Grant is applied (L2), or when the member is evicted (L5).
 TRANSITIONS: dict[tuple[Phase, Transition], Phase] = {
     (Phase.RUNNING, Transition.STATE_TAKEN): Phase.RUNNING,
     (Phase.RUNNING, Transition.VOTE_CAST): Phase.VOTING,
@@ -146,7 +146,8 @@ class ReplicaState:
 
         # -- Its quorum.
         self.quorum: Quorum | None = None
-        # The quorum's first collective, its *barrier*, has ended, and this member holds the state.
+        # It has passed the quorum's barrier, and holds the state or runs along. So it may take part
+        # in steps.
         self.is_settled = False
         # Who takes over the state from whom. It is computed from the *claims*, in which the members
         # tell each other in the barrier what state they hold.
@@ -155,7 +156,8 @@ class ReplicaState:
         # What it waits for while it has no quorum, for the log.
         self.waiting_for = THE_LIGHTHOUSE
         self._proposals: dict[QuorumId, Quorum] = {}
-        # The number of steps in this quorum that joiners have waited for an iteration to begin.
+        # For how many steps it has put off a proposal with joiners, because its script was in the
+        # middle of an iteration (T4b).
         self._joiners_waited_steps = 0
         # The newest quorums that it has heard of, entered or only proposed. The lighthouse sends a
         # new member list as a difference from one of these.
@@ -167,8 +169,8 @@ class ReplicaState:
         # The lineage is None while it holds no state.
         self.lineage: Lineage | None = None
         self.attempt = 0
-        # How many units of this attempt were handed to the script. Their results are final. A unit
-        # is the reductions whose results the script gets at once, such as those of `backward()`.
+        # How many units of this attempt are complete. Their results are final, and the script gets
+        # them whatever fails afterwards.
         self.units = 0
         self.phase = Phase.RUNNING
         # Whether it has voted ok in this attempt. It is None until it has voted.
@@ -195,8 +197,9 @@ class ReplicaState:
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # It has dropped its state since it last entered a quorum, because its weights differed or
-        # because it was only a partial member.
+        # It reports no state, but steps may have committed with its vote. Either it has dropped
+        # weights that differed, or it runs or ran along. Without this flag, the lighthouse would
+        # conclude from "no state" that its quorum has committed no step (P1).
         self.has_dropped = False
 
         self._init_running_along()
@@ -209,7 +212,8 @@ class ReplicaState:
         # Once asked to leave, it leaves at this time even if no step boundary has come.
         self._leave_deadline: float | None = None
         self.has_left = False
-        # The older members have finished the job, so it leaves instead of casting its next vote.
+        # It has returned after a failure, and all members that were there before it have finished
+        # the job. So it leaves instead of casting its next vote (T6).
         self.is_relieved = False
         # It has left a job that goes on without it, or that others have finished.
         self.others_stay = False
@@ -222,7 +226,8 @@ class ReplicaState:
         self.runs_along = False
         # The addresses at which this group's ranks serve their state while they train.
         self._lends_at: tuple[str, ...] = (self.config.recovery,)
-        # The quorum's partial members, by rank. The dict is replaced, and never changed.
+        # The quorum's partial members, by rank. Each Beginning and View keeps a reference to this
+        # dict, so it is replaced, and never changed in place.
         self.partial: dict[int, Standing] = {}
         # This member is partial. Its `lineage` then only says which step it follows, and is
         # reported neither to the lighthouse nor to other members.
@@ -237,25 +242,27 @@ class ReplicaState:
         self._setbacks = Setbacks()
         # Copying in pieces has failed, so the others must pause while it fetches the whole state.
         self.needs_all_at_once = False
-        # The lighthouse's last answer to AskDonor, and how many answers have come.
+        # The lighthouse's last answer to AskDonor, and how many answers have come. The training
+        # thread waits for the count to grow, since a new answer may equal the old one.
         self.donor = Donor()
         self.donors_named = 0
         # At the last vote, a group that has not joined yet wanted to read this group's state.
         self.is_state_requested = False
 
     def _init_heartbeats(self) -> None:
-        """Set up what the heartbeats report. No rule of a member depends on these fields."""
+        """Set up what the heartbeats report."""
         self.stopwatch = Stopwatch()
         # The newest failure round that `book` has seen.
         self._round_booked = NO_ROUND
         # The latest report of a fetch. Heartbeats carry it until `_recovery_until`.
         self._recovery: RecoveryReport | None = None
         self._recovery_until = 0.0
-        # The training thread sets these three without the lock: the time of the newest checkpoint,
-        # the time and reason of a save that has failed since, and the step and value of the last
-        # loss that the script has reported.
+        # The training thread sets the next three fields without the lock.
+        # The time of the newest checkpoint.
         self.saved_at: float | None = None
+        # If a save has failed since that checkpoint: when, and why.
         self.failed_save: tuple[float, str] | None = None
+        # The step and the value of the last loss that the script has reported.
         self.loss: tuple[int, float] | None = None
         # The script counts its steps itself, in a loop over a `range` (engine/own_count.py). The
         # training thread sets this.
@@ -269,6 +276,7 @@ class ReplicaState:
         A *move* is what the training thread must do next (`next_move`). That thread calls this
         under the lock, before it makes the move.
         """
+        # A round may have opened and ended while the script computed. Only its id shows that.
         is_new_round = self.round != self._round_booked
         if (self.is_in_doubt or is_new_round) and self.lineage is not None:
             self.stopwatch.note_failure(now)
@@ -297,6 +305,7 @@ class ReplicaState:
         )
         if is_below_minimum or awaits_joiners:
             return Account.WAITING
+        # After a failure, reducing and voting count as reconfiguring until the script runs again.
         return Account.RECONFIGURING if self.stopwatch.is_disturbed else Account.TRAINING
 
     def heartbeat(self, now: float) -> Heartbeat:
@@ -305,7 +314,8 @@ class ReplicaState:
         if self._next_beat_at is not None:
             stopwatch.note_heartbeat(self._next_beat_at, now)
         if not self.holds_state:
-            # A group reports its recovery until every rank has its part, and a little longer.
+            # Each heartbeat without state moves this deadline on. So the report is repeated until
+            # every rank has its part of the state, and for REPORT_REPEAT_S after that.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None
@@ -357,7 +367,7 @@ class ReplicaState:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether a collective has failed, and the lighthouse has not decided yet."""
+        """Whether this member has reported a failure, or stepped aside, and awaits the decision."""
         return self._resend_failure_at is not None
 
     @property
@@ -414,7 +424,10 @@ class ReplicaState:
 
     @property
     def awaits_plan(self) -> bool:
-        """Whether a rank of this group is still in the barrier, which no failure has cut short."""
+        """Whether the recovery plan is still to come, once all ranks are through the barrier.
+
+        This is False after a failure, and once the group has left, since no plan comes then.
+        """
         is_undecided = self.plan is None and not self.is_settled and not self.is_in_doubt
         return is_undecided and self.quorum is not None and not self.is_frozen and not self.has_left
 
@@ -434,7 +447,8 @@ class ReplicaState:
         if self.is_in_doubt:
             return Wait("a collective failed; the lighthouse decides")
         if not self.is_settled:
-            # The barrier yields the plan. After it, only a member without a lineage must recover.
+            # Build ends with the barrier, which yields the plan and settles a member that has a
+            # lineage. A member without one must then Recover before it is settled.
             if self.plan is None or self.lineage is not None:
                 return Build(self.quorum, self._claim())
             rank = self.quorum.rank_of(self.member)
@@ -456,7 +470,8 @@ class ReplicaState:
             self.lineage if self.holds_state else None,
             self.attempt,
             self.units,
-            # A member that is to leave hands its state over as quickly as it can.
+            # A member that is to leave lets nobody run along, since a pause for the whole transfer
+            # hands its state over sooner.
             runs_along=self.runs_along and not self.wants_to_leave,
             is_partial=self.is_partial,
             has_older_state=self._has_older_state,
@@ -468,7 +483,9 @@ class ReplicaState:
         return len(quorum.members) - len(self.partial) < self.min_replicas
 
     def _move_to_vote(self, quorum: Quorum) -> Move:
-        # A vote that is cast again after a failure keeps its first value, however few are left.
+        """Return Vote, or Wait if the quorum is too small to commit and no other is proposed."""
+        # Only the first vote of an attempt checks the quorum's size. A vote that is cast again
+        # after a failure keeps its first value, however few members are left.
         is_first_vote = self.vote is None
         lacks_members = is_first_vote and self._is_below_minimum(quorum)
         if lacks_members and not self._proposals and not self.is_relieved:
@@ -487,8 +504,9 @@ class ReplicaState:
     def given_in(self, attempt_id: AttemptId) -> int:
         """Return how many units the script gets in an attempt, even if the state was dropped since.
 
-        A slow rank must still get these units, because the other ranks' scripts already have them
-        and may be waiting for this rank in a collective of the group.
+        Suppose that rank 0's script has got a unit, and the group is evicted before the slower
+        rank 1 has handed that unit to its script. Rank 0's script goes on, and may wait for rank 1
+        in a collective of the group. So rank 1's script must still get the unit.
         """
         if attempt_id == self.attempt_id:
             return self.units
@@ -579,7 +597,10 @@ class ReplicaState:
         return out
 
     def _abort_collectives(self) -> list[Effect]:
-        """Abort this member's collectives when it leaves the job, since one may have no timeout."""
+        """Return the effect that aborts the collectives of a member that leaves the job.
+
+        Its training thread may be waiting in a collective that has no timeout.
+        """
         return [Sever(self.quorum.id)] if self.quorum is not None else []
 
     def _enter(self, quorum: Quorum) -> None:

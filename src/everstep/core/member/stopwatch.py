@@ -2,9 +2,12 @@
 
 The training thread tells the Stopwatch of each change. Heartbeats, `Manager.metrics` and the job's
 goodput are all computed from it. From the heartbeats the lighthouse learns who is stuck or slow.
-Only one rule of the member depends on the Stopwatch: a joiner whose first steps are too slow leaves
-the quorum for a while (partial.py). A *section* is a named span of time, in which the member does
-not count as stuck. A *stretch* of computing lasts from a `mark` of COMPUTING to the next `mark`.
+The member itself reads it to see whether its first steps as a joiner are too slow (partial.py), and
+how long it has waited in a collective.
+
+A *section* is a named span of time, such as writing a checkpoint, in which the member does not
+count as stuck. A *stretch* of computing is a time in which the script runs without a collective. It
+lasts from a `mark` of COMPUTING to the next `mark`.
 
 The training thread writes without the state machine's lock, and other threads read at any time. So
 values that belong together are kept in a tuple, which is replaced in one assignment.
@@ -60,13 +63,15 @@ class Stopwatch:
     # When the last pause of the whole process ended, and how long it was.
     _last_pause: tuple[float, float] = (0.0, 0.0)
 
-    # The seconds that the script has computed, by the name of what it did, up to `_counted_at`.
+    # The seconds that the script has computed up to `_counted_at`, by what it did. A key is MODEL,
+    # BETWEEN, LOADING, EVALUATION, or the name of a section.
     _computed_s: dict[str, float] = dataclasses.field(default_factory=dict)
     _counted_at: float = 0.0
     # The part of its loop that the script is in: MODEL (the forward and backward pass), or BETWEEN
     # (its own code between steps).
     _loop_part: str = MODEL
-    # Whether the script's module reports its forward passes. If not, all time counts as MODEL.
+    # Whether the script's module reports its forward passes. If not, nothing shows where the code
+    # between two steps ends, so `_loop_part` stays MODEL.
     _sees_forward_passes: bool = False
     _is_loading: bool = False
 
@@ -82,6 +87,7 @@ class Stopwatch:
             self.ledger.enter(Account.TRAINING, now)
         if before is not Activity.COMPUTING:
             return
+        # A stretch of computing ends here.
         if not self._had_section:
             stretch_s = now - since
             if self.steps > STEPS_WARM_UP:
@@ -90,7 +96,11 @@ class Stopwatch:
         self._had_section = bool(self._sections)
 
     def note_failure(self, now: float) -> None:
-        """Note a failure. The current activity's time so far counts as spent on detecting it."""
+        """Note a failure, and count the current activity's time so far as spent on detecting it.
+
+        Suppose that the thread has waited in a reduction for 2 s when it learns of a peer's death.
+        Those 2 s were counted as training, and now move to DETECTING.
+        """
         if not self.is_disturbed:
             self.is_disturbed = True
             _, since = self.doing
@@ -134,7 +144,10 @@ class Stopwatch:
         self._sections = (*self._sections, name[:SECTION_CHARS_MAX])
 
     def close_section(self, now: float) -> None:
-        """Close the innermost section, and restart the timer of the script's activity."""
+        """Close the innermost section, and restart the timer of the script's activity.
+
+        Otherwise the member would look stuck as soon as a long section has ended.
+        """
         self._add_computing_time(now)
         self._sections = self._sections[:-1]
         activity, _ = self.doing
@@ -168,7 +181,9 @@ class Stopwatch:
     def activity_at(self, now: float) -> tuple[Activity, float]:
         """Return the training thread's activity, and for how many seconds it has lasted.
 
-        A pause of this process is left out, so that it is not held against any member.
+        If the whole process was paused during the activity, as by SIGSTOP, that time is left out.
+        Otherwise the lighthouse could conclude from it that this member, or one that it waits for,
+        is stuck.
         """
         activity, since = self.doing
         paused_until, paused_s = self._last_pause

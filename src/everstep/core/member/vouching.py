@@ -49,8 +49,9 @@ class Vouching:
     def heartbeat(self, own: Heartbeat) -> Heartbeat:
         """Return the group's heartbeat, made from the leader's and the followers' beats.
 
-        The group counts as WAITING only when all its ranks are. Until then the heartbeat shows a
-        busy rank: one that is in a named section (stopwatch.py), or else the one busy for longest.
+        The heartbeat shows the activity of one rank. A busy rank comes before a waiting one, so the
+        group counts as WAITING only when all its ranks are. Next comes a rank in a named section
+        (stopwatch.py), and then the rank whose activity has lasted longest.
         """
         beats: list[Heartbeat | RankBeat] = [own, *self.beats.values()]
         busy = [beat for beat in beats if beat.activity is not Activity.WAITING]
@@ -76,7 +77,8 @@ class Vouching:
     def may_send(self, effect: Send, now: float) -> bool:
         """Return whether to send this message now.
 
-        A heartbeat that is held back is dropped. A Ready or a Hello is sent later, in a new copy.
+        A heartbeat that is held back is dropped. A Ready or a Hello that is held back is noted as
+        pending, and `pop_due_ready` or `pop_due_hello` says when to send a new one.
         """
         match effect.message:
             case Ready(round_):
@@ -92,14 +94,14 @@ class Vouching:
         return True
 
     def pop_due_ready(self, round_: FailureRound) -> bool:
-        """Return True once, when a Ready that was held back is due. The caller makes a new one."""
+        """Return whether a pending Ready may be sent now. If so, the caller must send one."""
         is_due = self._is_ready_pending and self._have_all_frozen(round_)
         if is_due:
             self._is_ready_pending = False
         return is_due
 
     def pop_due_hello(self, now: float) -> bool:
-        """Return True once, when a Hello that was held back is due. The caller makes a new one."""
+        """Return whether a pending Hello may be sent now. If so, the caller must send one."""
         is_due = self._is_hello_pending and not self._is_anyone_silent(now)
         if is_due:
             self._is_hello_pending = False
@@ -116,8 +118,9 @@ class Vouching:
 def _computed_by_group(by_rank: Mapping[int, Mapping[str, int]]) -> dict[str, int]:
     """Merge the ranks' computing times, by taking the maximum under each name.
 
-    For MODEL, the name of the forward and backward pass, it takes the minimum. Fast ranks wait for
-    slow ones within that pass, so the shortest time is the true one.
+    The exception is MODEL, the forward and backward pass, for which this takes the minimum. Suppose
+    that rank 1 loads its data 50 ms late. Rank 0 then waits for it in a collective within that
+    pass, and so counts 50 ms too much as MODEL. The shortest time has the least such waiting.
     """
     group: dict[str, int] = {}
     for computed_ms in by_rank.values():

@@ -2,22 +2,23 @@
 
 With `--replica-groups auto`, seats.py uses the same rules to decide when to number the groups.
 
-    nodes that have arrived                                       the round is
-    max_nodes, and no living node of the last round is absent     complete at once
-    min_nodes, with all living nodes of the last round            complete at once
-    min_nodes                                                     complete after the last call
-    fewer                                                         failed after the join timeout
+The *survivors* are the nodes of the last round that are still alive. The *last call* is the wait
+for more nodes once `min_nodes` are here. All times are on the lighthouse's clock.
 
-The *last call* is the wait for more nodes once `min_nodes` are here (`last_call_s`). It is longer
-while living nodes of the last round are on their way back. All times are on the lighthouse's clock.
+    nodes that have arrived      survivors         the round
+    fewer than min_nodes         (do not matter)   fails after the join timeout
+    min_nodes or more            all are back      is complete at once
+    min_nodes or more            some are absent   is complete after a longer last call
+    min_nodes to max_nodes - 1   there are none    is complete after the last call (`last_call_s`)
+    max_nodes or more            there are none    is complete at once
 """
 
 import enum
 
 from everstep.core.rendezvous.node_messages import NodeSpec
 
-# A living node of the last round has this long to come back. Its workers may be cleaning up, and
-# it may pause after failures.
+# The last call lasts at least this long if a survivor is absent. That node's workers may still be
+# cleaning up, or its agent may be pausing before a restart.
 RETURN_TIMEOUT_S = 60.0
 
 
@@ -32,15 +33,15 @@ class Verdict(enum.Enum):
 class Barrier:
     """Tracks which nodes have arrived and which are expected, and decides if they are enough.
 
-    Nodes that come while a round is complete also count as arrived, and wait for the next round.
+    A node that comes while a complete round is running also counts as arrived, for the next round.
     """
 
     def __init__(self) -> None:
         # These nodes wait, in the order in which they came.
         self.arrived: dict[str, None] = {}
-        # These are the living nodes of the last round, with their ranks.
+        # These are the survivors, with their ranks in the last round.
         self.previous_ranks: dict[str, int] = {}
-        # These nodes of `previous_ranks` have not come back yet.
+        # These survivors have not come back yet.
         self.absent: dict[str, None] = {}
         # When the join timeout ends.
         self.fail_at: float | None = None
@@ -57,7 +58,7 @@ class Barrier:
         self.previous_ranks.pop(node_id, None)
 
     def reopen(self, previous_ranks: dict[str, int]) -> None:
-        """Expect the last round's living nodes back."""
+        """Begin to wait for the next round, and expect these survivors back."""
         self.previous_ranks = dict(previous_ranks)
         self.absent = {node_id: None for node_id in previous_ranks if node_id not in self.arrived}
         self._drop_deadlines()

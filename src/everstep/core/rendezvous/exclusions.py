@@ -1,8 +1,10 @@
 """The machines that may not join any rendezvous of a job until an operator admits them.
 
-A machine is excluded when its agent asks for that, or when its agents are lost too often. Nothing
-of this is written to the lighthouse's journal (docs/protocol.md). Instead every node gets the list,
-and sends it back to a lighthouse that has restarted.
+A machine is excluded when its agent asks for that, or after too many *losses*. A loss is an agent
+on that machine that vanishes without leaving, as in a crash.
+
+Nothing of this is written to the lighthouse's journal (docs/protocol.md). Instead every node gets
+the list, and sends it back to a lighthouse that has restarted.
 """
 
 from typing import NamedTuple
@@ -57,7 +59,11 @@ class Exclusions:
         return True
 
     def note_loss(self, node: NodeSpec, why: str, now: float) -> None:
-        """Count a failure against the node's machine, since the node vanished without leaving."""
+        """Count a loss against the node's machine.
+
+        This excludes nothing yet, since the node may only be cut off for a while. `note_connect`
+        decides when a node on that machine connects.
+        """
         losses = self._losses.get(node.machine_name, {})
         recent = {nonce: loss for nonce, loss in losses.items() if now - loss.at < HOUR_S}
         if all(now - loss.at > SAME_LOSS_S for loss in recent.values()):

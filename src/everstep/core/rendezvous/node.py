@@ -1,8 +1,8 @@
 """A node's side of a rendezvous: its state, what it has asked for, and the messages it sends.
 
 `NodeMachine` is a state machine that needs no clock. Its methods return messages, and link/node.py
-sends them on the current link to the lighthouse. While there is no link they are dropped, and
-`link_up` resends the state on the next link.
+sends them on the *link*, the current connection to the lighthouse. While there is no link they are
+dropped, and `link_up` resends the state on the next link.
 """
 
 import collections
@@ -78,15 +78,15 @@ class NodeMachine:
         # The group's workers were restarted this often after failures.
         self.restarts = 0
         self.health = NodeHealth.HEALTHY
-        # The number of waiting nodes that the next round has room for.
+        # How many other nodes wait to join, not counting those beyond `max_nodes`.
         self.waiting = 0
         # The message that ended the last round. It is cleared when the node joins again, or leaves.
         self.dissolved: RoundDissolved | None = None
         self.closed: RendezvousClosed | None = None
         # A refusal is kept here until `take_refusal` hands it out.
         self.refusal: NodeRefused | None = None
-        # This node's request for a replica group of its own (seats.py), if it wants one. It must be
-        # set before the first link opens.
+        # Under `--replica-groups auto`, this is the node's request to be a replica group of its own
+        # (seats.py). It travels in the hello, so it must be set before the first link opens.
         self.wish: SeatWish | None = None
 
         # These are resent on each new link.
@@ -129,6 +129,7 @@ class NodeMachine:
                 if self.stage is NodeStage.JOINING:
                     self.round_to_host = round_
             case RoundComplete(info):
+                # A repeated message about the round that this node has just left is ignored.
                 if self.stage is NodeStage.JOINING and info.round != self._last_round:
                     self._enter(info)
             case RoundDissolved(round_):
@@ -143,8 +144,8 @@ class NodeMachine:
                 # that the next hello reports it to a lighthouse that may have restarted.
                 self.wish = SeatWish(self.wish.preferred, seat)
             case RendezvousClosed(is_regrouped=True) if self.wish is not None:
-                # The rendezvous was closed so that each node becomes a replica group of its own.
-                # This node has asked for that itself, by sending a SeatWish.
+                # The rendezvous is closed only so that each node becomes a replica group of its
+                # own. This node has asked for just that with its SeatWish, so it carries on.
                 pass
             case RendezvousClosed():
                 self.closed = message
@@ -215,7 +216,7 @@ class NodeMachine:
 
     @property
     def why_dissolved(self) -> str:
-        """Why the last round ended, or "" if it has not, or this node has rejoined or left."""
+        """Why the lighthouse has ended the last round. It is "" once this node joins or leaves."""
         return self.dissolved.reason if self.dissolved is not None else ""
 
     @property

@@ -28,8 +28,8 @@ class NodeRefusal(str, enum.Enum):
     NODE_ID_TAKEN = "node-id-taken"
     # The node's machine is left out until an operator admits it.
     EXCLUDED = "excluded"
-    # The node gets into no round of this group, and `NodeRefused.needed_in` names one that lacks a
-    # node. `detail` repeats that name for agents of release 0.2.0.
+    # The node's own group has no round for it, but another group lacks a node. That group's name is
+    # in `NodeRefused.needed_in`, and also in `detail` for agents of release 0.2.0.
     NEEDED_ELSEWHERE = "needed-elsewhere"
     # The node's settings contradict each other, or those of the nodes that are here.
     BAD_CONFIG = "bad-config"
@@ -69,7 +69,7 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     # Once `min_nodes` are here, they wait this long for more.
     last_call_s: float = 5.0
     ranks: RankPolicy = RankPolicy.PREVIOUS
-    # This is the value of SLURM_PROCID, or else of GROUP_RANK.
+    # The scheduler's number for this node: the value of SLURM_PROCID, or else of GROUP_RANK.
     infrastructure_rank: int | None = None
     # RankPolicy.TOPOLOGY keeps the nodes of one domain together, such as those of one switch.
     domain: str = ""
@@ -83,15 +83,16 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     role: str = ""
     # The node has this many workers.
     local_world_size: int = 1
-    # The node's machine. Exclusions apply to machines, since a `node_id` may name just one process.
-    # If this is "", the `node_id` is used instead.
+    # The name of the node's machine, or "" to use the `node_id`. Exclusions apply to this name,
+    # since the next agent on the same machine may have another `node_id`.
     machine: str = ""
     # If this node gets into no round of its own group, it may be sent to a group that lacks a node.
     any_group: bool = False
     # This many failures within an hour exclude the node's machine. 0 sets no limit.
     failures_max: int = 0
-    # With `any_group`, a node whose group is full may also go to an empty group below this number.
-    # Each job of a scheduler numbers its nodes from 0, so several nodes may pick the same group.
+    # Suppose that two Slurm jobs start nodes for one training. Each numbers its nodes from 0, so
+    # two nodes pick group 0, and group 1 stays empty. With `any_group`, a node whose group is full
+    # may therefore also go to an empty group whose number is below this one.
     groups_to_choose_from: int = 0
     # How `everstep run` has started the group. Other agents leave this None.
     launched: Launched | None = None
@@ -165,7 +166,7 @@ class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
 class JoinRound(msgspec.Struct, frozen=True, tag="join_round"):
     """The node wants to join the next round."""
 
-    # This is the last completed round that the node was in. That round is over for the node.
+    # This is the last completed round that the node was in. If it still runs, this request ends it.
     known: RendezvousRound | None = None
     # The group's workers were restarted this often after failures, as far as this node knows.
     restarts: int = 0
@@ -398,7 +399,8 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
     text: str
     # Unless this is 0, the job ends, and every node exits with this code.
     ends_with: int = 0
-    # A serial number to detect duplicates: an agent gets each incident once for each of its groups.
+    # An agent with several groups gets one copy of the incident on each group's link. This serial
+    # number tells such a copy from a new incident with the same text.
     number: int = 0
     # Other groups hold trained state, so the job goes on whatever becomes of the failed one.
     others_train: bool = False

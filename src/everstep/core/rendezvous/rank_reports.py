@@ -1,4 +1,4 @@
-"""Turns a node's report of a rank that hangs into an event of the job, of a bounded size."""
+"""Turns a node's report about a hanging rank into an entry of the job's event log."""
 
 from everstep.core.messages import Publish
 from everstep.core.rendezvous.node_messages import RankNews, RankReport
