@@ -1,17 +1,17 @@
 """Finds that a script without a Manager has stopped stepping, and says where its ranks are.
 
-All that is known of such a script is when its optimizers step. A long first validation or a final
-upload makes no steps either, so a *stall* (a long time without a step) is at first only reported.
-The stacks tell more: a rank is *busy* if its stack changes from one poll to the next, or if it does
-I/O. A rank that hangs does neither.
+All that is known of such a script is when its optimizers step. A *stall* is a time without a step
+that exceeds a limit. It need not be a hang, since a long first validation or a final upload makes
+no steps either. So a stall is at first only reported, and `--restart-on-hang` acts only once it is
+*overdue*. A stall is overdue in either of two cases:
 
-    no step for the limit                        a stall, which is reported
-    and no rank has been busy for 6 * floor_s    it is overdue: `--restart-on-hang` acts
-    no step for OVERDUE_BUSY_S                   it is overdue, however busy the ranks are
+- No rank has been *busy* for 6 * `floor_s`, a minute by default. A rank is busy if its stack
+  changes from one poll to the next, or if it does I/O. A rank that hangs does neither.
+- The stall has lasted OVERDUE_BUSY_S, however busy the ranks are.
 
 The limit is learned as in limits.py: a safety factor times the longest recent pause between steps,
-and at least `floor_s` (10 seconds by default). For the first WARM_UP + INTERVALS_MIN steps
-the limit is longer, and the second rule above does not apply.
+and at least `floor_s` (10 seconds by default). Learning takes WARM_UP + INTERVALS_MIN steps. Until
+then the limit is at least 6 * `floor_s`, and the first case above does not apply.
 """
 
 import collections
@@ -24,8 +24,8 @@ from everstep.core.hangs.limits import INTERVALS_MIN, WARM_UP, decayed
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
 from everstep.core.status.node_news import Stall
 
-# This multiple of `floor_s` is the minimum limit until the limit is learned. After that, a stall
-# is overdue once all ranks have been idle for the same time.
+# This factor times `floor_s` has two uses. It is the lowest limit while the limit is not learned
+# yet. Afterwards, it is how long all ranks must be idle before a stall is overdue.
 CAUTION_FACTOR = 6.0
 OVERDUE_BUSY_S = 1800.0
 # A longer gap between two polls means that the machine was suspended. The excess is not counted.
@@ -34,7 +34,7 @@ POLL_GAP_MAX_S = 5.0
 BUSY_BYTES = 1 << 16
 LISTED_MAX = 3
 STACKS_CHARS_MAX = 8000
-# The frames from this file outwards have only started the script.
+# This file starts the script. Its frames, and those of its callers, are cut from a reported stack.
 _LAUNCHER = f"{OURS}/launcher/script.py"
 
 
@@ -73,11 +73,13 @@ class StallJudge:
         self._polled_at: float | None = None
         self._stepped: dict[str, LastStep] = {}
         self._without_step_s: dict[str, float] = {}
-        # The longest pause between steps, and when it ended. Its weight decays from then on.
+        # The longest pause between steps, and when it ended. The older it gets, the shorter it is
+        # taken to be (`decayed`), so that one slow step does not raise the limit for good.
         self._peak_s = 0.0
         self._peak_at = 0.0
         self._longest_in_warm_up_s = 0.0
         self._limit_s = CAUTION_FACTOR * policy.floor_s
+        # What `judge` got at the previous poll, and for how long no rank has stepped or been busy.
         self._samples: Mapping[str, RankSample] = {}
         self._all_idle_s = 0.0
         # The rank of this node that most likely caused the latest stall.
@@ -89,6 +91,7 @@ class StallJudge:
 
     @property
     def limit_s(self) -> float:
+        """The time without a step that counts as a stall. A shorter `timeout_s` caps it."""
         timeout_s = self._policy.timeout_s
         return self._limit_s if timeout_s is None else min(self._limit_s, timeout_s)
 
@@ -115,6 +118,7 @@ class StallJudge:
             self._samples = {}
             self._all_idle_s = 0.0
             return False
+        # If a rank was busy, `judge` resets this count as well.
         self._all_idle_s = 0.0 if has_stepped else self._all_idle_s + elapsed_s
         return True
 
@@ -214,8 +218,10 @@ class _Place(NamedTuple):
 def _places(samples: Mapping[str, RankSample]) -> list[_Place]:
     """Group the ranks by their line. Those that most likely hold the others up come first.
 
-    On a GPU a rank waits at whichever line needs a result, so the stacks cannot show that it waits.
-    In that case the line with the fewest ranks is the suspect.
+    A rank that waits for others is not the cause, so such ranks come last. On a GPU, however, a
+    rank waits at whichever line needs a result, and its stack does not show that it waits. So the
+    line with the fewest ranks comes first: if seven ranks are at one line and one is at another,
+    the seven probably wait for the one.
     """
     ranks_at: dict[tuple[str, bool], list[str]] = collections.defaultdict(list)
     for name, sample in samples.items():

@@ -3,6 +3,9 @@
 Hello is a process's first message on a link. A process without state becomes a joiner, which waits
 to enter the quorum. A member that reconnects keeps its place, unless it was evicted meanwhile. This
 is rule G6 of docs/protocol.md.
+
+A Hello passes three checks, in this order: that its settings fit the job, that its state may be
+admitted (strangers.py), and that no other live process uses its replica_id.
 """
 
 from everstep.core.lighthouse import releases
@@ -33,8 +36,9 @@ from everstep.core.types import (
 
 # The id of a job that the user has not named.
 DEFAULT_JOB_ID = "default"
-# The *epoch* is the part of a quorum id that grows with each start of the lighthouse. A vote
-# carries a quorum id as one signed number, with the epoch in its upper half.
+# The highest *epoch* that a Hello may name. The epoch is the part of a quorum id that grows with
+# each start of the lighthouse. A vote carries a quorum id as one signed 64-bit number, which leaves
+# 31 bits for the epoch. The lighthouse may go on one above a Hello's epoch, and that must fit too.
 EPOCH_MAX = (1 << 31) - 2
 CONTENDERS_MAX = 1000
 
@@ -53,10 +57,12 @@ class Admission:
         self._detector = state.detector
         self._reconfigurer = reconfigurer
         self._workers = workers
-        # A contender is a process that claims the replica_id of a connected process. This maps the
-        # contender's nonce (the id of its process) to a time. If the connected process is heard
-        # after that time, it is certainly alive, and the contender is refused.
+        # A *contender* is a process that claims the replica_id of a connected process. For each
+        # contender's nonce (the id of its process), this is the time two heartbeats after its first
+        # Hello. If the connected process is heard after that time, it is alive, and the contender
+        # is refused.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
+        # For each replica_id, this is the incarnation that became a joiner last.
         self._last_joiner_of: dict[str, MemberId] = {}
 
     def hello(self, link: int, hello: Hello, now: float) -> list[Effect]:
@@ -70,13 +76,14 @@ class Admission:
         if refusal is None:
             refusal, out = self._strangers.judge(hello, now)
             if refusal is not None:
-                # The refusal tells the process what to do, so its agent need not kill it.
+                # If a Grant has left this process out, its agent may have an order to kill it. That
+                # is no longer needed, since the refusal tells the process what to do.
                 self._workers.pardon(hello.workers)
         if refusal is None:
             warning = self._warn_if_one_more(link, hello)
             return out + self._place(link, hello, now) + warning
         out.append(Send(refusal, (link,)))
-        # An evicted process says Hello again on the same link.
+        # After EVICTED the process says Hello again on the same link. Any other refusal closes it.
         return out if refusal.code is RefusalCode.EVICTED else [*out, Close(link, refusal.detail)]
 
     def _place(self, link: int, hello: Hello, now: float) -> list[Effect]:
@@ -84,9 +91,11 @@ class Admission:
         other = self._roster.groups.get(hello.report.member.replica_id)
         if other is None or other.link is None or other.link == link:
             return self._admit(link, hello, now)
+        # `other` has the same replica_id on another link. With the same nonce, it is this very
+        # process, whose old link has not been seen to close yet.
         is_same = other.hello.nonce == hello.nonce
-        # If the failure detector no longer watches `other`, then `other` has timed out and has been
-        # silent since.
+        # If `other` is a different process, it keeps its link while the failure detector watches
+        # it. The detector stops watching a process that has been silent for the whole timeout.
         if not is_same and self._detector.is_watched(other.member):
             return self._answer_contender(link, hello, other, now)
         stale = other.link
@@ -111,7 +120,9 @@ class Admission:
                 "replica groups: lower --min-replicas or raise NUM_REPLICA_GROUPS"
             )
             return Refused(RefusalCode.BAD_CONFIG, detail)
-        # Joiners after the job's end mean that it is started anew, so this process is not too late.
+        # A process that comes after the job's end may be a late restart, which must not begin the
+        # job again (`is_too_late`). But if joiners wait already, a new run is starting, and the
+        # process belongs to that run.
         has_new_job = bool(self._joiners)
         is_after_the_end = state.ended and not report.has_state and not has_new_job
         if is_after_the_end and self._workers.is_too_late(name, hello.nonce, hello.workers, now):
@@ -119,10 +130,11 @@ class Admission:
         return None
 
     def _refusal_of_other_job(self, hello: Hello, now: float) -> Refused | None:
-        """Keep two nameless jobs apart, or the second would take over the first one's weights.
+        """Refuse a process that evidently belongs to another job, if neither job has a name.
 
-        Only a different script name shows that a process belongs to another job. The number of
-        groups does not, since any job may get more groups than it announced.
+        All jobs without a name share DEFAULT_JOB_ID. So a second such job would join the first, and
+        take over its weights. Only a different script name shows that a process belongs to another
+        job. The number of groups does not, since any job may get more groups than it announced.
         """
         if self._config.job_id != DEFAULT_JOB_ID or hello.report.has_state:
             return None
@@ -193,17 +205,20 @@ class Admission:
         """Welcome the process, give it its place, and suspect older incarnations of its group."""
         if ended := self._workers.why_ended(hello.workers):
             return [Close(link, f"the process has ended: {ended}")]
-        # Cancel any order to kill this group's workers, since they have said Hello.
+        # A Grant may have left this process out, and ordered its agent to kill it. That order is
+        # cancelled, since the process evidently answers.
         self._workers.pardon(hello.workers)
         out: list[Effect] = []
         member = hello.report.member
         is_new_process = member.incarnation == 0
-        # A new process gets an incarnation. So does one that has its own from another lighthouse.
+        # A new process gets an incarnation. So does a process that has one from another lighthouse,
+        # because this lighthouse may have given the same number to somebody else.
         if is_new_process or hello.lighthouse != self._state.lighthouse:
             member = MemberId(member.replica_id, self._state.new_incarnation(out))
         peer = Peer(member, hello, link, heard_at=now, holds_state=hello.report.has_state)
         peer.is_away = hello.report.is_away
         # After an eviction, a process says Hello again on the same link, under a new incarnation.
+        # The entry of its evicted incarnation is then still on that link, and is replaced.
         former_self = self._roster.on(link)
         if former_self is not None:
             self._roster.forget(former_self.member)
@@ -235,17 +250,19 @@ class Admission:
             if older.incarnation < member.incarnation:
                 self._detector.forget(older)
                 out += self._reconfigurer.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
-        # After a joiner's Hello, check only its own release of Everstep. A member's Hello may be
-        # the first to show which release the job runs, so then check all joiners again.
+        # Warn the joiners that run another release of Everstep than the job. A joiner's Hello
+        # concerns only that joiner. A member's Hello may be the first to show which release the job
+        # runs, so it concerns all joiners.
         concerned = [member] if member in self._joiners else self._joiners
         return (
             out + releases.warn_kept_out(self._state, concerned) + self._reconfigurer.propose(now)
         )
 
     def _shorten_wait_for(self, gone: tuple[MemberId, ...], now: float) -> None:
-        """Wait only briefly for members that the newcomer reports as failed.
+        """Wait only briefly for the members that a Hello reports as failed.
 
-        The previous lighthouse died while handling their failure. They are unlikely to reconnect.
+        A lighthouse that has just started waits `return_timeout_s` for each member in its journal.
+        But a member that the others saw fail before that start is unlikely to reconnect.
         """
         waited_for = self._state.return_deadlines
         until = now + self._config.gone_return_timeout_s
@@ -267,8 +284,11 @@ class Admission:
         if not state.is_current(member):
             return self._evict_on_hello(peer)
         out += self._reconfigurer.clear_suspicion(member, "it connected again")
+        # Bring the member up to date with what has happened while its link was down.
         if state.round is not None and peer.hello.round > state.round.id:
-            # The member knows a higher round id, from a lighthouse whose clock was ahead of ours.
+            # The member has answered a round with a higher id, from an earlier lighthouse whose
+            # clock was ahead, and would ignore the open round. `Strangers.judge` has raised the
+            # epoch since, so a new round gets an id that the member accepts.
             why = f"{member} knows round {peer.hello.round}"
             out += self._reconfigurer.open_round(
                 state.current_suspects(), Cause.OUT_OF_STEP, why, now
@@ -288,6 +308,7 @@ class Admission:
                 now,
             )
         elif has_quorum_changed:
+            # The adopted proposal may have added joiners, which have not been told to enter yet.
             out += self._reconfigurer.switch_joiners()
         else:
             out += self._reconfigurer.resend_proposal(member)
@@ -308,8 +329,9 @@ class Admission:
             if state.round is not None:
                 return list(self._reconfigurer.notice_again(member))
             if state.is_founding:
-                # The member that was to provide the initial state may have missed its Switch. The
-                # answers to a round show whether anybody holds that state.
+                # In a history's first quorum, the Switch gives one member the initial state, and
+                # the others copy it. If that member has missed its Switch, nobody holds the state.
+                # The answers to a round show whether anybody does.
                 return self._reconfigurer.open_round(
                     (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
                 )
@@ -325,12 +347,12 @@ class Admission:
             self._joiners.pop(older, None)
         self._last_joiner_of[member.replica_id] = member
         self._joiners[member] = None
-        # No process of this group holds state any more.
+        # The group's present process has no state, so nobody need wait for that group's state.
         state.note_gone(member.replica_id)
         out: list[Effect] = [of_member(EventKind.MEMBER_WAITING, member)]
         if state.round is not None and state.round.why_undecided:
             out += self._roster.send(Waiting(state.round.why_undecided), [member])
-        # If the group is being kept out of the quorum for a while, tell it why.
+        # If the group is being kept out because it could not reach another member, tell it so.
         pause = state.paths.pause_of(member.replica_id)
         if pause is not None:
             out += self._roster.send(Waiting(pause.why), [member])

@@ -1,20 +1,18 @@
 """Handles what agents report about members' processes, and what the lighthouse asks of agents.
 
-An agent starts the workers of its node. Its report that a worker has ended is certain, and opens a
-failure round at once.
+An agent starts the workers of its node, and helps the lighthouse in four ways:
 
-When a member is silent on an open link, the lighthouse asks its agent to *vouch* that the process
-lives. A running process is not dead, however long it is silent: a C call may hold the GIL.
-progress.py decides whether it is stuck. A stopped process is suspected at once. If the agent does
-not answer either, the member is judged as if it had no agent. When the others go on without a
-silent or stuck member, its agent *fences* it, which means that it kills it.
+- It reports that a worker has ended. That is certain, and opens a failure round at once.
+- When a member is silent on an open link, its agent is asked to *vouch* that the process lives. A
+  running process is not dead, however long it is silent: a C call may hold the GIL. progress.py
+  decides whether it is stuck. A process that a signal has stopped is suspected at once. If the
+  agent does not answer either, the member is suspected for its silence.
+- When the others go on without a silent or stuck member, its agent *fences* it: it kills it.
+- After each failure, every agent logs one line from the lighthouse. The line says what happened to
+  the failed group, and how the others went on.
 
-A worker's name identifies one start of one process. A member's first message, Hello, names the
-workers of all its ranks. Reports about a worker that no Hello has named are ignored. Only the end
-of such a worker is remembered, because its Hello may still be on the way.
-
-After each failure every agent gets one line for its log. It says what happened to the failed group,
-and how the others went on.
+Agents speak of workers by name, and a name identifies one start of one process. A member's first
+message, Hello, lists the names of all its ranks. That is how a worker is traced to its member.
 """
 
 import collections
@@ -55,13 +53,13 @@ NAME_CHARS_MAX = 200
 # The maximum size of each table of past workers, agents and groups in the WorkerBook.
 KEPT_MAX = 10_000
 DETAIL_CHARS_MAX = 200
-# For this long after the job's end, a group that was missing then may be refused as a late restart
-# when it connects (see `is_too_late`).
+# A group that was missing at the job's end may be refused for this long (see `is_too_late`).
 LATE_RESTART_S = 600.0
-# These are the states of a process, as /proc writes them.
+# These are the states of a process, as /proc writes them: running, sleeping, or waiting for I/O.
 ALIVE_STATES = ("R", "S", "D")
 # T means stopped by a signal. The state t, stopped by a debugger, counts as no answer.
 STOPPED_STATES = ("T",)
+# The process does not exist (""), is a zombie, or is dead.
 GONE_STATES = ("", "Z", "X", "x")
 TEXT_CHARS_MAX = 1000
 LAST_WORDS_CHARS_MAX = 4000
@@ -73,9 +71,10 @@ NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
 
 
 def worker_name(token: str, pid: int) -> str:
-    """Return the name that a worker has on the links.
+    """Return the name by which the agent and the member's Hello refer to a worker.
 
-    A child that inherits the token has another pid, and so is not taken for the worker.
+    The agent gives `token` to the worker in its environment. A child process inherits it but has
+    another pid, and so is not taken for the worker.
     """
     return f"{token}:{pid}"
 
@@ -91,23 +90,25 @@ class WorkerBook:
         self.agent_of: dict[str, int] = {}
         # For each agent's link, these are the workers that it runs.
         self.workers_of: dict[int, tuple[str, ...]] = {}
-        # The workers that have ended, each with the cause.
+        # The workers that have ended, each with the cause. This includes workers that no Hello has
+        # named, because their Hello may still be on the way.
         self._ended: dict[str, str] = BoundedDict(KEPT_MAX)
         # For each worker that must be killed, the history that went on without it.
         self._to_kill: dict[str, str] = BoundedDict(KEPT_MAX)
+        # The fields from here to `_late_restart_deadline` serve `is_too_late`.
         # The groups that finished the job, and the links of the agents that were connected then.
         # The *finished run* is over when the last of those agents has gone.
         self._finishers: frozenset[str] = frozenset()
         self._agents_at_finish: frozenset[int] = frozenset()
         # The links of agents that connected after the job's end, but before that run was over.
         self._late_agents: dict[int, None] = BoundedDict(KEPT_MAX)
-        # The groups that a Grant has left out.
+        # The groups that a Grant has left out at some time during the present run.
         self.left_out: dict[str, None] = BoundedDict(KEPT_MAX)
-        # The job finished without these groups. The value is the nonce of the group's process that
-        # was refused with JOB_FINISHED, or "" if no process has connected yet.
+        # The job finished without these groups. A value starts as "". For a group without an agent
+        # it becomes the nonce (the id) of the first process that connects.
         self._absent_at_finish: dict[str, str] = {}
         self._late_restart_deadline = 0.0
-        # Since a failover, no agent has confirmed all workers of these members (successor.py).
+        # After a failover: the members with a worker that no agent has reported yet (successor.py).
         self.without_agent: set[MemberId] = set()
 
     def runs(self, link: int, workers: tuple[str, ...]) -> None:
@@ -126,7 +127,10 @@ class WorkerBook:
                 del self.agent_of[worker]
 
     def job_ended(self, finishers: Iterable[str], now: float) -> None:
-        """Note the job's end. `finishers` are the groups whose scripts finished the training."""
+        """Note the job's end. `finishers` are the groups whose scripts finished the training.
+
+        There are none if the job was stopped or drained. No later process is then too late.
+        """
         self._finishers = frozenset(finishers)
         missing = self.left_out if self._finishers else {}
         self._absent_at_finish = {group: "" for group in missing if group not in self._finishers}
@@ -142,9 +146,18 @@ class WorkerBook:
     def is_too_late(self, group: str, nonce: str, workers: Sequence[str], now: float) -> bool:
         """Return whether this process is a late restart within a run that has already finished.
 
-        Without an agent, the process's run is unknown. If its group was missing at the end, the
-        first process to connect is assumed to be such a restart. A group that had finished may
-        start again: its script trains twice, or it failed when it saved the model.
+        Suppose that a group crashes shortly before the end, and the others finish. Its restarted
+        process finds no quorum, and would train the whole job again. It must be refused, whereas a
+        process of a new run must not. The process is taken for a late restart in these cases:
+
+        - Its agent was connected when the job finished, and its group did not finish.
+        - Its group was missing at the end, and its agent connected before the finished run was
+          over.
+        - Its group was missing at the end, and it has no agent. Nothing then shows its run, so the
+          group's first process to connect is refused, and later ones are not.
+
+        The last two cases hold for LATE_RESTART_S. A group that has finished may always start
+        again: its script trains twice, or it failed when it saved the model.
         """
         has_agent = any(workers)
         if not has_agent:
@@ -201,16 +214,18 @@ class WorkerBook:
 
 
 class _Aftermath(NamedTuple):
-    """What is noted of a failed group until its agent reports the failure."""
+    """What is noted of a group that a Grant leaves out, until its agent reports the failure."""
 
     how_others_went_on: str = ""
+    # If this link of the group's agent closes before that report, the whole node counts as lost.
     agent_link: int | None = None
 
 
 class Agents:
     """Handles the reports of agents, and changes the shared JobState.
 
-    If a silent member lives, `judge_progress` gets the heartbeat that it would probably send.
+    `judge_progress` decides from a heartbeat whether a member is stuck. A member that is silent but
+    alive sends none, so this class calls it with a heartbeat that it has extrapolated.
     """
 
     def __init__(
@@ -289,9 +304,11 @@ class Agents:
         if peer.has_said_goodbye:
             # Its end is expected.
             return out
+        # Even exit code 0 is a failure if the link has closed, since no Goodbye can come any more.
         if not report.is_clean or peer.link is None:
             return out + self.fail(peer, self._book.why_ended(peer.hello.workers), now)
-        # In a group of several ranks, one rank's clean exit needs no action: rank 0 sends Goodbye.
+        # The worker has exited with 0. In a group of several ranks that needs no action, since rank
+        # 0 sends the Goodbye.
         if len(peer.hello.workers) == 1:
             # The worker's Goodbye may still be on the way. The link normally closes after the last
             # message, but a forked child may keep it open, so the wait has a timeout.
@@ -301,7 +318,10 @@ class Agents:
         return out
 
     def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
-        """Suspect the worker's member, if the journal names it and it has not said Hello yet."""
+        """Suspect the member of an ended worker, if only the journal says whose worker it was.
+
+        That is so after a restart of the lighthouse, until the member says Hello again.
+        """
         state = self._state
         # A member has a return deadline if it has not connected since this lighthouse began.
         for member in state.return_deadlines:
@@ -402,17 +422,18 @@ class Agents:
             self._book.left_out[member.replica_id] = None
             peer = self._roster.of(member)
             if cause not in NOT_FENCED:
-                # Spare a worker that has since said Hello as another member. If `peer` is None,
-                # this selects the workers that belong to no peer.
+                # The process may have said Hello under a new incarnation since, and must then be
+                # spared. So select only the workers that still belong to `peer`. If `peer` is None,
+                # those are the workers that no Hello has claimed.
                 workers = [
                     worker
                     for worker in self._state.workers_of(member)
                     if worker and self._roster.running_as(worker) is peer
                 ]
                 if peer is None:
-                    # The member has sent no Hello, and may hold newer state than the journal shows.
-                    # So it is killed only if it evidently hangs: its agent has connected while the
-                    # member itself has not.
+                    # This lighthouse knows the member only from the journal, and the member may
+                    # hold newer state than the journal shows. So it is killed only if it evidently
+                    # hangs: its agent has connected, while the member itself has not.
                     workers = [worker for worker in workers if worker in self._book.agent_of]
                 if cause is not Cause.SUPERSEDED:
                     self._note_how_others_went_on(member)
@@ -444,9 +465,10 @@ class Agents:
     # ---- one line for each incident
 
     def _note_how_others_went_on(self, member: MemberId) -> None:
-        """Save the text on how the others went on, until the group's agent reports the failure.
+        """Save the text on how the others went on, for the line that `announce_failures` sends.
 
-        If the whole node has died, no agent will report it, so the report is made here.
+        That line is sent when the group's agent reports the failure. If the whole node has died, no
+        agent will report it, so the report is made here.
         """
         group = member.replica_id
         workers = [worker for worker in self._state.workers_of(member) if worker]
@@ -454,9 +476,10 @@ class Agents:
         link = next((agent_of[worker] for worker in workers if worker in agent_of), None)
         if workers:
             self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
-        # A missing agent means a dead node if the member has said Hello to this lighthouse, or if
-        # its workers are unconfirmed since a failover. Any other member may just have been
-        # restarted under new worker names.
+        # If no connected agent runs the member's workers, and none has reported their end, the node
+        # is probably dead. The exception is a member that only the journal names: its agent may be
+        # alive, and may have restarted it under new worker names. After a failover
+        # (`without_agent`) even such a member's node counts as dead.
         expects_agent = self._roster.of(member) is not None or member in self._book.without_agent
         if workers and expects_agent and link is None and not self._book.why_ended(workers):
             self._report_node_lost(group)
@@ -488,7 +511,8 @@ class Agents:
 
     def announce_failures(self) -> list[Effect]:
         """Tell every agent of each failure, once it is known whether the others go on or wait."""
-        # An open round has a `why_undecided` only if it cannot be decided, so that the others wait.
+        # While a round collects its answers, it is too early to say. Once it has a `why_undecided`,
+        # it is known that the others wait.
         round_ = self._state.round
         if not self._pending_failures or (round_ is not None and not round_.why_undecided):
             return []
@@ -508,8 +532,8 @@ class Agents:
                 about_others = NOBODY_LEFT if has_begun else ""
             text = "; ".join(filter(None, (failed.what, about_others, failed.then)))
             self._incidents_sent += 1
-            # `failed.ends_with` is an exit code for the whole job, set if the failure would recur
-            # after a restart. It applies only if the job has not made a step yet.
+            # The agent sets `failed.ends_with` if a restart would fail in the same way. The whole
+            # job then ends with that exit code, unless it has made a step already.
             ends_with = 0 if has_begun else failed.ends_with
             incident = Incident(
                 text, ends_with, self._incidents_sent, others_train=has_begun and is_anybody_left

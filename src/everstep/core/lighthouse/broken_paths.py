@@ -1,10 +1,13 @@
 """Finds members that reach the lighthouse but not each other, and chooses which to leave out.
 
-The evidence is a *complaint*: a member reports that a collective failed because a peer's host does
-not answer. A closed connection proves nothing, since any member that is interrupted closes its
-connections. After the first complaint about a pair of members, the quorum just reconnects. If there
-is a second complaint about that pair, and no step has succeeded since, one of the two is left out.
-It may come back after a pause that doubles each time (rule G3a of docs/protocol.md).
+The *path* between two members is the network between them. The evidence that it is broken is a
+*complaint*: a member reports that a collective failed because a peer's host does not answer. A
+closed connection proves nothing, since any member that is interrupted closes its connections.
+
+After the first complaint about a path, the quorum just reconnects. If a second one follows before
+the training has got going again, one of the two members is left out. It may come back after a
+*pause*, and is then on *probation* for a while: a single complaint is enough to leave it out again,
+for twice as long. This is rule G3a of docs/protocol.md.
 """
 
 import collections
@@ -14,7 +17,7 @@ import msgspec
 
 from everstep.core.types import BoundedDict, MemberId
 
-# For at least this long after a pause, a single complaint is enough to leave the group out again.
+# The probation after a pause lasts twice as long as the pause, and at least this long.
 PROBATION_S = 60.0
 PAUSE_MAX_S = 600.0
 # The maximum number of pauses that are remembered.
@@ -80,24 +83,24 @@ class BrokenPaths:
             if reporter in answered and peer in answered
         ]
         self._complaints.clear()
-        # A path is still broken if at most one step was committed since its last complaint. That
-        # step proves nothing, since it may be the one that the earlier round had interrupted.
+        # An earlier complaint is forgotten once two steps have been committed since. One step does
+        # not show that the path works: its reductions may have finished before the path broke.
         still_broken = {
             pair: since for pair, since in self._reported_at_step.items() if step <= since + 1
         }
         self._reported_at_step = still_broken | {_pair(*ends): step for ends in complaints}
-        # A complaint counts if it is the second about its path, or if one end had a pause recently.
+        # A complaint counts if it is the second about its path, or if one end is on probation.
         confirmed = [
             ends
             for ends in complaints
             if _pair(*ends) in still_broken or any(self._is_on_probation(m, now) for m in ends)
         ]
+        # Leave out one member at a time, until each of these complaints has lost one of its ends.
         left_out: dict[MemberId, str] = {}
         while confirmed:
-            # At equal `dispensability`, the member with the most broken paths is left out first.
-            # Without that rule, one member that is cut off from all others could have all of them
-            # left out. Further ties go against a member that had a pause recently, then against
-            # the one started last.
+            # At equal `dispensability`, the member with the most broken paths is left out first. If
+            # A is cut off from B, C and D, then A must go, and not the other three. Further ties go
+            # against a member on probation, then against the one that started last.
             broken_paths_of = collections.Counter(
                 name for pair in self._reported_at_step for name in pair
             )
@@ -141,11 +144,12 @@ class BrokenPaths:
         return pause is not None and now < pause.until + max(PROBATION_S, 2 * pause.pause_s)
 
     def _leave_out(self, member: MemberId, other: MemberId, now: float) -> str:
+        """Begin the member's pause, forget the complaints about it, and return the reason."""
         name = member.replica_id
         pause_s = self._pause_s
         if self._is_on_probation(member, now):
             pause_s = min(2 * self._pauses[name].pause_s, PAUSE_MAX_S)
-        # The old entry is removed first, so that the new one is the last to be dropped.
+        # A full BoundedDict drops its oldest key. Removing the key first makes it the newest.
         self._pauses.pop(name, None)
         self._pauses[name] = Pause(other.replica_id, now + pause_s, pause_s)
         self._reported_at_step = {

@@ -65,12 +65,15 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
         )
     survivors = tuple(m for m in needed if view.reports[m].has_state)
     if not survivors:
-        # A step commits only with every member's contribution, and a member that never had the
-        # state has never contributed.
+        # Nobody holds the state, so find out whether any training is lost. A step commits only with
+        # every member's vote. If a member of the history's first quorum never had the state, it has
+        # never voted, and so no step was ever committed.
         never_had_it = any(
             view.reports[m].never_had_state for m in view.current.member_ids if m in view.reports
         )
         return Lost(is_unused=view.is_founding and never_had_it)
+    # Survivors that have said Goodbye are about to end. A Grant to them alone would evict the
+    # suspects, and the job's state would be lost although a suspect may still hold it.
     if view.may_return and all(m in view.departed for m in survivors):
         first = next(iter(view.may_return))
         return Pending(
@@ -88,12 +91,16 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
 def _cannot_be_running(proposal: Quorum, survivors: Sequence[MemberId], view: RoundView) -> bool:
     """Return whether it is certain that `proposal` has not become a running quorum unnoticed.
 
-    This matters when the only survivors are members that `proposal` leaves out. The proposal's own
-    members may have adopted it and committed steps, while their messages are still on the way (rule
-    G3 of docs/protocol.md). That cannot have happened in any of these cases:
+    Suppose that the quorum is A and B, and the proposal is A alone. Both vote for it. A sees the
+    vote end, adopts the proposal and trains on, but its link to the lighthouse is down. B does not
+    see the vote end, and is the only one to answer the round. A Grant to B would leave the job with
+    two quorums that train separately (rule G3 of docs/protocol.md).
 
-    - A survivor is a member of the proposal, or did not vote for it.
-    - One of the proposal's members never had the state.
+    That cannot have happened in any of these cases:
+
+    - A survivor is a member of the proposal. The proposal commits no step without it.
+    - One of the proposal's members never had the state, and so has never voted on a step.
+    - A survivor did not vote for the proposal. Adopting it takes every member's vote.
     - The proposal has no members.
     """
     members = set(proposal.member_ids)
@@ -135,7 +142,8 @@ def resolve(reports: Sequence[Report]) -> Resolution:
             raise LocalProtocolError(f"survivors on different lineages: {reference} and {report}")
     for report in behind:
         _check_that_it_can_follow(report, reference)
-    # A member that is behind has yet to vote on the latest attempt, so that attempt is still open.
+    # A member that is behind catches up first, and has not voted on the latest attempt. So that
+    # attempt can neither commit nor abort yet.
     action = Action.GO_ON if behind else _action_of(latest)
     return Resolution(step=step, attempt=attempt, action=action)
 
@@ -147,7 +155,8 @@ def contradicting(reports: Sequence[Report]) -> list[Report]:
     """
     if _are_consistent(reports):
         return []
-    # Of reports that say the same, keep the first: in a dict the entry that is written last wins.
+    # Equal reports need to be tried only once, and the first of them is kept. In a dict the value
+    # that is written last wins, which is why the reports are read backwards.
     distinct = {(r.lineage, r.attempt, r.phase, r.tag): r for r in reversed(reports)}
     candidates = list(reversed(distinct.values()))[:CANDIDATES_MAX]
     # The candidate that fits the most reports is believed, together with those reports.
@@ -188,10 +197,12 @@ def _check_that_it_can_follow(report: Report, other: Report) -> None:
         raise LocalProtocolError(
             f"{report.member} is behind {other} without having voted: {report}"
         )
+    # If it is behind by attempts only, it catches up by an abort.
     if report.step == other.step:
         if report.lineage != other.lineage:
             raise LocalProtocolError(f"survivors on different lineages: {other} and {report}")
         return
+    # It is behind by a step. It must have voted ok, and its commit must give the other's lineage.
     is_next = (
         report.tag.step == report.step + 1 and report.lineage.extended(report.tag) == other.lineage
     )

@@ -27,8 +27,8 @@ def donor_for(state: JobState, request: AskDonor) -> Donor:
         *(peer.hello.min_replicas for peer in holders),
     )
     if len(holders) < min_replicas:
-        # The members are too few to commit a step, so they lose nothing by pausing for a transfer
-        # after the group has joined.
+        # Fetching before the join only serves to let the members train meanwhile. These are too
+        # few to commit a step, so the group may as well join first.
         return Donor()
     # `lends_at` has one address for each rank, or none if the member does not serve its state.
     fitting = [

@@ -70,16 +70,20 @@ class Ending:
     def relieved_in(self, quorum: Quorum) -> tuple[MemberId, ...]:
         """Return the returned members whose older members have all finished, or are relieved.
 
-        No step commits without every member, so the older ones have all finished after the same
-        step. A member stays relieved after the older ones have left, since the Grant that relieves
-        it may get lost.
+        Suppose that A and B have trained from the start, and C has returned. C is relieved once
+        both A and B have finished. No step commits without every member, so A and B have finished
+        after the same step, which is the job's last.
+
+        A member stays relieved after the older ones have left. The Grant that tells it so may get
+        lost, and the next Grant must then say it again.
         """
         if not self.finished and not self._relieved:
             return ()
         # Go from the oldest member to the newest, and stop at the first that still has to train.
         oldest_first = sorted(quorum.members, key=lambda member: member.id.incarnation)
         for older_count, member in enumerate(oldest_first):
-            # All older members are done, or the loop would have stopped.
+            # All older members are done, or the loop would have stopped. The oldest member is never
+            # relieved, even if it has returned: nobody older shows where the job ends.
             if older_count > 0 and member.has_returned:
                 self._relieved[member.id] = None
             elif not self._is_done(member.id):

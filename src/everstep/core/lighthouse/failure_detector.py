@@ -34,13 +34,16 @@ class Suspicion(msgspec.Struct, Generic[MemberT], frozen=True):
 
 
 class FailureDetector(Generic[MemberT]):
-    """Keeps one deadline for each member.
+    """Keeps one deadline for each member, and `expire` returns those that have passed.
 
-    `heard` is O(1). A heap that is updated lazily finds the deadlines that have passed.
+    A member is suspected after `heartbeat_timeout_s` of silence, or `link_grace_s` after its link
+    has closed, unless it has connected again. A silent member first yields a Doubt, `ask_before_s`
+    ahead of the timeout, so that the caller can check whether it is alive. With a timeout of 2 s
+    and an `ask_before_s` of 0.5 s, the Doubt comes after 1.5 s and the Suspicion after 2 s. If
+    `ask_before_s` is 0, there are no Doubts.
 
-    A closed link may open again within `link_grace_s`. A silent member yields a Doubt
-    `ask_before_s` before it is suspected, so that the caller can check whether the member is alive.
-    If `ask_before_s` is 0, there are no Doubts.
+    The deadlines are found through a heap. To stay O(1), `heard` leaves the heap alone, and
+    `expire` corrects an outdated entry when it comes to the top.
     """
 
     def __init__(
@@ -89,11 +92,12 @@ class FailureDetector(Generic[MemberT]):
             self._set_deadline(member, now + self._link_grace_s)
 
     def expect_end(self, member: MemberT, detail: str, at: float) -> None:
-        """Suspect the member soon after `at`, whatever arrives on its link.
+        """Suspect the member `link_grace_s` after `at`, whatever arrives on its link.
 
         Call this for a member that has left, or whose process has ended.
         """
-        # `link_closed` ignores a member that is not watched.
+        # The member is treated as if its link closed at `at`. It must be watched first, because
+        # `link_closed` ignores a member that is not.
         self.watch(member, at)
         self.link_closed(member, detail, at)
 
@@ -158,6 +162,11 @@ class FailureDetector(Generic[MemberT]):
         return Suspicion(member, Cause.SILENT, f"nothing heard for {self._timeout_s:g} s")
 
     def _extend_deadlines_if_paused(self, now: float) -> None:
+        """Extend every deadline by the time that this process itself has stood still.
+
+        After a pause of 5 s, every member would seem to have been silent for that long, although
+        its heartbeats only wait to be read.
+        """
         if self._wake_at is None or now - self._wake_at < LATENESS_MIN_S:
             return
         # The extra LATENESS_MIN_S leaves time to read the messages that arrived meanwhile. Without

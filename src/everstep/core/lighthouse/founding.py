@@ -2,8 +2,9 @@
 
 A history is one line of committed steps, which begins at step 0 or at a checkpoint. To *found* a
 history is to form its first quorum from the joiners, the groups that wait to be let in. That never
-happens while some group may still hold the job's state in memory. This is rule G8 of
-docs/protocol.md.
+happens while some group may still hold the job's state in memory. So this file also decides when
+the old history is given up: when all its holders are dead, or when the operator says so. This is
+rule G8 of docs/protocol.md.
 """
 
 from collections.abc import Sequence
@@ -23,8 +24,9 @@ JOB_FINISHED = Refused(
 GIVEN_UP = (
     "the operator gave up the state that this group holds: start it again, from its checkpoint"
 )
-# The causes in KNOWN_DEAD prove a member's death by themselves. This list adds those that prove it
-# only once a newer process of the same replica_id has said Hello.
+# These causes show that a member has gone, and is not merely silent, slow or faulty. PROCESS_EXITED
+# and LEFT (together KNOWN_DEAD) prove by themselves that its state is lost. LINK_CLOSED and
+# SUPERSEDED prove that only once a newer process of the same group waits to join.
 GONE_FOR_CERTAIN = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
 
 
@@ -38,6 +40,7 @@ class Founding:
         self._state = state
         self._roster = state.roster
         self._joiners = state.joiners
+        # At this time the history is founded without the groups that are still missing.
         self._deadline: float | None = None
         self._expected_replicas = 0
         self._min_replicas = state.config.min_replicas
@@ -56,9 +59,13 @@ class Founding:
     def try_found(self, now: float) -> list[Effect]:
         """Found a history if it is time, or tell the joiners what they wait for."""
         state = self._state
+        # Nothing is founded while a history is under way. After the job's end, `history` still
+        # names the history that has ended.
         if state.current is not None or (state.history and not state.ended):
             self._deadline = None
             return []
+        # If the journal could not be read, any group may hold state. That is ruled out once every
+        # group of the job has connected without state.
         if state.are_holders_unknown and self._has_everybody_begun_anew():
             state.are_holders_unknown = False
         if self._joiners and self._may_anybody_hold_state():
@@ -70,7 +77,8 @@ class Founding:
             return []
         if self._deadline is None:
             self._deadline = now + state.config.join_timeout_s
-        # Only the newest joiner's Hello is read, since the earlier ones were read when they came.
+        # This method runs after each Hello. So it reads only the Hello of the newest joiner, and
+        # keeps the highest numbers that it has seen.
         newest = self._roster.of(next(reversed(self._joiners)))
         if newest is not None:
             self._expected_replicas = max(self._expected_replicas, newest.hello.expected_replicas)
@@ -79,6 +87,7 @@ class Founding:
         are_all_here = 0 < self._expected_replicas <= len(self._joiners)
         if are_enough and (are_all_here or now >= self._deadline):
             return self._found_unless_outdated(now)
+        # If fewer than `min_replicas` groups have come in time, the wait begins again.
         if now >= self._deadline:
             self._deadline = now + state.config.join_timeout_s
         return self._tell_why_waiting(self._describe_shortage(), now)
@@ -144,6 +153,8 @@ class Founding:
             return []
         # The groups of the joiners. They are collected only when first needed.
         restarted: dict[str, None] = {}
+        # Every member must either be alive without state, or be dead for certain. The loop returns
+        # at the first member that is neither, since that one may still hold the state.
         stateless: list[MemberId] = []
         for member in state.known_members:
             report = state.round.reports.get(member)
@@ -160,6 +171,7 @@ class Founding:
                 restarted = {joiner.replica_id: None for joiner in self._joiners}
             if member.replica_id not in restarted:
                 return []
+        # The history is kept until some group is here that could go on without it.
         if not self._joiners and not stateless and not state.strangers:
             return []
         for member in state.known_members:
@@ -221,12 +233,15 @@ class Founding:
         return list(self._roster.send(releases.OUTLIVED, outdated))
 
     def _founders(self, joiners: list[Peer]) -> list[Peer]:
+        """Choose the joiners that found the history. A test overrides this method."""
         return releases.founders(joiners)
 
     def _found(self, peers: list[Peer]) -> list[Effect]:
+        """Make these joiners the first quorum of a new history, and tell them to enter it."""
         state = self._state
         members = {peer.member: peer.address for peer in peers}
-        # If members resume from checkpoints, the others copy the state of the one with most steps.
+        # The members may have loaded different checkpoints. The history begins at the highest step
+        # among them, and the *founder* is the first member that has that step.
         steps = {peer.member: peer.hello.start_step for peer in peers}
         start_step = max(steps.values())
         first = state.new_quorum(members)
@@ -246,13 +261,13 @@ class Founding:
             del self._joiners[member]
         self._deadline = None
         self._why_waiting = ""
-        # The job may later begin anew with fewer groups.
+        # The job may later begin again with fewer groups.
         self._reset_group_counts()
         lineage = genesis(state.history, start_step)
         out: list[Effect] = [state.persist()]
         source = founder if init_sync else None
-        # Switch tells the members to enter the quorum. No earlier quorum serves as a `base`, so the
-        # member list has only one form: the whole list.
+        # Switch tells the members to enter the quorum. There is no earlier member list to send a
+        # difference from, so `forms` has only the whole list.
         forms = self._roster.split_by_known(first, base=None, members=first.member_ids)
         for member_list, links in forms:
             out.append(Send(Switch(first.id, member_list, lineage, source), links))

@@ -1,9 +1,13 @@
 """Limits how long *leavers*, the groups that were asked to leave, wait for a newly started group.
 
-The new group may compile for minutes, or hang for ever. It can delay leavers in two ways. As a
-joiner, it is the successor that the last members would hand their state to. As a member, it keeps
-the others from reaching the step boundary at which they leave. Neither wait lasts longer than the
-leavers' `drain_grace_s`. This is rule G5 of docs/protocol.md.
+The new group may compile for minutes, or hang. It can delay leavers in two ways:
+
+- It is a joiner, and the leavers are the last members. They stay in order to hand their state to
+  it, since the job would otherwise end (reconfiguration.py).
+- It is a member already. The leavers leave at a step boundary, and cannot reach the next one until
+  the new group has finished its step.
+
+Neither wait lasts longer than the leavers' `drain_grace_s`. This is rule G5 of docs/protocol.md.
 """
 
 import itertools
@@ -32,8 +36,9 @@ def patience_s(state: JobState) -> float:
 def judge_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool) -> Stuck | None:
     """Judge after a heartbeat whether leavers have waited too long for this member's first steps.
 
-    A member that is fetching the state may be the only one to have it once the leavers are gone.
-    So its recovery is cut short only if the whole job is being stopped (`is_stopped`).
+    A newcomer that is still fetching the state is normally given its time, because it may be the
+    only member with the state once the leavers are gone. If the whole job is being stopped
+    (`is_stopped`), nobody needs that state, and the limit applies to the fetch as well.
     """
     newcomer_beat = newcomer.heartbeat
     # Once a process is warmed up, the usual limit for a hang applies to it (progress.py).
@@ -45,8 +50,8 @@ def judge_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool)
     limit_s = patience_s(state)
     for leaver in _sampled_leavers(state):
         leaver_beat = leaver.heartbeat
-        # A leaver counts only if it started before the newcomer, and so has made more steps.
-        # One step more proves nothing, since the two heartbeats were not sent at the same moment.
+        # The newcomer is to blame only if the leaver started before it, and so has made more steps.
+        # A lead of one step proves nothing, since heartbeats are sent at different moments.
         is_older = leaver_beat.steps > newcomer_beat.steps + 1
         is_waiting = leaver_beat.activity is Activity.WAITING
         if is_older and is_waiting and leaver_beat.activity_s >= limit_s:

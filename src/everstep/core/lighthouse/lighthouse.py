@@ -85,9 +85,10 @@ Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
 # When the last group is drained, it waits for another group to take over the state. The wait is its
 # `drain_grace_s` times this factor, because the other group has to start first.
 SUCCESSOR_WAIT_FACTOR = 3
-# A *reader* is a group that fetches a member's state before it joins. It repeats its AskDonor
-# within this time. If the last member is leaving, the answer makes the reader join at once. The
-# leaver therefore waits this long for the reader's Hello.
+# A *reader* is a group that fetches a member's state before it says Hello (donors.py). It repeats
+# its AskDonor within this time. Suppose that the last member asks to leave during such a fetch. The
+# reader's next AskDonor then finds no donor, and the reader says Hello at once. The leaver waits
+# this long for that Hello, so that the reader can take over and the job does not end.
 READER_TIMEOUT_S = 3.0
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
 
@@ -120,10 +121,11 @@ class LighthouseMachine:
         self._books = Books()
         # Once every member has left or is gone, the job ends at this time unless one comes back.
         self._ends_at: float | None = None
-        # A lighthouse that has just started gives no advice about missing groups, since they may
-        # still connect. It says way_out.JUST_BEGUN instead, until this time.
+        # When the job waits for a missing group, people are advised how to give that group up. Just
+        # after the lighthouse's start that would be premature, since the group may still connect.
+        # So until this time they get the text way_out.JUST_BEGUN instead.
         self._advice_withheld_until: float | None = None
-        # Another member has blamed these for a failed collective.
+        # Another member has named these as the cause of a failed collective, at any time so far.
         self._blamed_by_peers: dict[MemberId, None] = {}
         # Until this time, a group that has not sent Hello yet is assumed to be reading the state of
         # a member (donors.py).
@@ -172,6 +174,7 @@ class LighthouseMachine:
         return out + self.tick(now)
 
     def tick(self, now: float) -> list[Effect]:
+        """Act on the deadlines that have passed, and on what the last event has made possible."""
         out: list[Effect] = []
         for finding in self._detector.expire(now):
             if isinstance(finding, Doubt):
@@ -183,6 +186,7 @@ class LighthouseMachine:
             out += self._reconfigurer.give_up_waiting(now)
         if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
             self._advice_withheld_until = None
+            # An open round works out again why it waits, and now includes the advice.
             if self._is_advice_withheld:
                 out += self._reconfigurer.try_grant(now)
         propose_at = self._reconfigurer.next_deadline()
@@ -244,6 +248,7 @@ class LighthouseMachine:
         if peer is None:
             return [Close(link, f"{type(message).__name__} before Hello")]
         peer.heard_at = now
+        # After its Goodbye, a member's deadline must run out, whatever else it sends.
         if not peer.has_said_goodbye:
             self._detector.heard(peer.member, now)
         out: list[Effect] = []
@@ -273,13 +278,14 @@ class LighthouseMachine:
     def _on_heartbeat(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
         state = self._state
         out: list[Effect] = []
-        # A joiner is not proposed while its script still computes, or while it is away
-        # (it has left the quorum after a failed try to join).
+        # A joiner is not proposed while its script still computes, or while it is *away*: it has
+        # stepped aside, and is not ready for another try. This heartbeat may end either condition.
         was_not_ready = peer.is_away or is_running_script(peer.heartbeat)
         has_become_ready = was_not_ready and not (beat.is_away or is_running_script(beat))
         peer.heartbeat = beat
         peer.is_away = beat.is_away
         self._books.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
+        # A member that has got the state since its last Hello or Ready shows that only here.
         if beat.step > 0 and not beat.is_partial:
             peer.holds_state = True
         if has_become_ready and peer.member in self._joiners:
@@ -305,6 +311,8 @@ class LighthouseMachine:
         self._progress.beat(member, beat, now)
         if state.round is not None:
             return []
+        # There are three reasons to go on without a member: it hangs, its first steps keep the
+        # others from training, or its first steps keep the leavers from leaving.
         stuck = self._progress.verdict(member, now)
         if stuck is None:
             stuck = self._progress.judge_newcomer(
@@ -359,6 +367,8 @@ class LighthouseMachine:
         assert state.current is not None
         if state.round is not None:
             return out + self._reconfigurer.restate_round(now)
+        # A joiner of the proposal may have failed before the adoption. That opened no round, since
+        # it was not a member then. Now it is one, and the others would wait for it.
         dead = state.current_suspects()
         if dead:
             cause = state.suspects[dead[0]]
@@ -370,6 +380,8 @@ class LighthouseMachine:
         state = self._state
         if not state.is_current(peer.member):
             return []
+        # With `steps_aside`, no collective has failed: a partial member wants to leave the quorum.
+        # It will answer the round without state, and so the Grant leaves it out.
         if message.steps_aside and state.round is None:
             return self._reconfigurer.open_round(
                 (peer.member,), Cause.WARMING_UP, message.detail, now
@@ -417,6 +429,7 @@ class LighthouseMachine:
         if request.is_stop and any(map(state.is_current, state.known_as(name))):
             self._reconfigurer.stop()
         is_given_up = not request.is_stop and self.is_missed(name, now)
+        # If the group is in no quorum or proposal, there is no member to suspect.
         if is_given_up and not state.known_as(name):
             state.note_gone(name)
             return [state.persist(), Log("group given up", {"group": name})]
@@ -427,13 +440,17 @@ class LighthouseMachine:
                 out += self._reconfigurer.suspect(member, Cause.PROCESS_EXITED, why, now)
                 out += self._reconfigurer.try_grant(now)
             else:
+                # After a stop, the grace is 0, so the last member does not wait for a successor.
                 peer = None if request.is_stop else self._roster.of(member)
                 grace_s = peer.hello.drain_grace_s if peer else 0.0
                 out += self._drain(member, now, SUCCESSOR_WAIT_FACTOR * grace_s)
         return out
 
     def _wait_for_reader_s(self, member: MemberId, now: float) -> float:
-        """Return how long the last leaver waits for a group that is fetching the state."""
+        """Return how long a member that asks to leave waits for a reader (see READER_TIMEOUT_S).
+
+        A member that is leaving already gets no further wait.
+        """
         is_reader_expected = now < self._reader_expected_until
         return READER_TIMEOUT_S if is_reader_expected and member not in self._state.leaving else 0.0
 
@@ -446,8 +463,9 @@ class LighthouseMachine:
         if not state.is_current(member):
             # A waiting joiner leaves by itself. One that is just entering the quorum asks again.
             return []
+        # A repeated request matters only if it allows no wait. It then cuts short the wait that an
+        # earlier request has begun.
         if member in state.leaving:
-            # It was asked before. A request that allows a wait changes nothing.
             if successor_wait_s:
                 return []
             awaits_successor = self._reconfigurer.successor_deadline is not None
@@ -505,6 +523,8 @@ class LighthouseMachine:
         if not self._has_everybody_gone():
             self._ends_at = None
             return []
+        # Members that have not said Goodbye may only have lost their links. They get time to come
+        # back and train on.
         if self._reconfigurer.may_return():
             self._ends_at = self._ends_at or now + self._config.return_timeout_s
             if now < self._ends_at:
@@ -512,6 +532,7 @@ class LighthouseMachine:
         return self._end_job(now)
 
     def _has_everybody_gone(self) -> bool:
+        """Return whether the members have left on purpose, so that nobody remains to train."""
         state = self._state
         if state.current is None:
             return False
@@ -519,12 +540,14 @@ class LighthouseMachine:
             # The last members have all left at one step boundary.
             return True
         reports = state.round.reports if state.round is not None else ()
-        # A member may be counted more than once here, so this is only an upper bound.
+        # Every member that passes the last check below is in one of these three collections. It may
+        # be in several, so the sum is an upper bound.
         gone_at_most = len(state.departed) + len(state.suspects) + len(reports)
         if gone_at_most < len(state.current.members):
             # Fast path: nearly every message gets here, so it must not iterate over the members.
             return False
-        # The job ends only if at least one member held the state when it said Goodbye.
+        # At least one member must have said Goodbye while it held the state. If all holders have
+        # failed instead, the job has not ended, and founding.py decides how it goes on.
         if not any(state.departed.values()):
             return False
         members = state.current.member_ids
@@ -537,7 +560,11 @@ class LighthouseMachine:
         )
 
     def _has_finished(self, member: MemberId) -> bool:
-        """Return whether the member's script has reached the end of the training."""
+        """Return whether the member has said Goodbye with the state, and was not asked to leave.
+
+        That is taken to mean that its script has reached the end of the training. `Ending.finished`
+        is stricter: it also needs the Goodbye to say so.
+        """
         has_left_with_state = self._state.departed.get(member, False)
         return has_left_with_state and member not in self._state.leaving
 
@@ -559,8 +586,9 @@ class LighthouseMachine:
         # Groups that finished before the others are not in `members`: a Grant has removed them.
         earlier_finishers = state.ending.finished
         self._workers.job_ended([*finishers, *earlier_finishers] if finishers else (), now)
-        # If a group that has finished is a joiner again, its script trains a second time. It is not
-        # refused, and waits for the other groups to begin again too.
+        # The groups that still wait to get the state are refused, since the job is over. The
+        # exception is a joiner whose group has finished: its script trains a second time, so it
+        # stays a joiner, and waits for the other groups to begin again too.
         all_finishers = {*finishers, *earlier_finishers}
         waiting = [member for member in self._joiners if member.replica_id not in all_finishers]
         waiting += [
@@ -596,6 +624,7 @@ class LighthouseMachine:
         member = peer.member
         is_known = member in self._state.known_members
         if is_known:
+            # After a Goodbye the link is expected to close, and `_on_goodbye` has set the deadline.
             is_in_grace = member in self._state.departed and self._detector.is_watched(member)
             if not is_in_grace:
                 self._detector.watch(member, now)
@@ -609,7 +638,8 @@ class LighthouseMachine:
             self._roster.forget(member)
         self._joiners.pop(member, None)
         out = self._recoveries.gone(member, "its link to the lighthouse closed")
-        # Leavers that waited for this process to join need not wait any longer.
+        # If the process was a joiner, the last members may have put off leaving for its sake. They
+        # need not wait any longer.
         return out if is_known else out + self._reconfigurer.propose(now)
 
     def members(self) -> list[str]:

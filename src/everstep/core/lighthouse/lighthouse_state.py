@@ -3,9 +3,7 @@
 All parts of the lighthouse's state machine share one JobState. `JobState.persist` builds the job's
 *record*, which is the part of this state that the journal stores.
 
-A group is *missed* if it may hold the training state outside of the current quorum. Training does
-not begin anew until that group connects or is given up.
-
+Where a group "holds state", that means the training state: the weights and all that goes with them.
 A *branch* is the quorums that one training state has gone through (core/branches.py).
 """
 
@@ -42,7 +40,8 @@ from everstep.core.types import (
     in_rank_order,
 )
 
-# The lighthouse assumes that a member remembers this many member lists. Members keep more.
+# A quorum's member list is sent as the difference from an earlier list, if the receiver has that
+# one. The lighthouse assumes that a member remembers this many lists. Members keep more.
 LISTS_KNOWN_MAX = 8
 STUCK_KEPT_MAX = 1000
 # The journal reserves this many incarnations at a time, so that a group's start costs no write.
@@ -70,8 +69,8 @@ class Peer(msgspec.Struct):
     has_said_goodbye: bool = False
     # The process has the training state, as its last Hello or Ready or a later heartbeat shows.
     holds_state: bool = False
-    # Its last Hello, Ready or heartbeat said that the group has left the quorum after a failed try
-    # to join. Such a group must not be proposed.
+    # The group has left the quorum after a failed try to join, and is not ready for another one.
+    # Such a group must not be proposed. Each Hello, Ready and heartbeat updates this flag.
     is_away: bool = False
     # The agents were asked whether these workers are alive (VouchFor), and have not confirmed it.
     unvouched: dict[str, None] = {}
@@ -218,8 +217,8 @@ class JobConfig:
     proposal_pause_s: float = 1e-4
     # How long a member that cannot reach another is kept out the first time (broken_paths.py).
     path_pause_s: float = 10.0
-    # After a restart of the lighthouse, epochs begin above this number. It is taken from the wall
-    # clock, so a later start gets a higher one.
+    # The seconds since a fixed date, by the wall clock. A restarted lighthouse takes an epoch above
+    # this number, so that its ids are new even if its record is old or lost.
     ids_above: int = 0
     # After a restart of the lighthouse, members have this long to connect again.
     return_timeout_s: float = 10.0
@@ -263,10 +262,25 @@ class Missed(msgspec.Struct, frozen=True):
 class JobState:
     """The mutable state of one job, which the parts of the lighthouse's machine share.
 
-    It only does the bookkeeping, and decides nothing.
+    It only does the bookkeeping, and decides nothing. Several of its collections have similar
+    names. These are about members, and hold MemberIds:
+
+        leaving    It was asked to leave at a step boundary, and still trains.
+        departed   It has said Goodbye, but is still in the quorum or in a proposal.
+        suspects   It seems to have failed. Until the Grant, it may still be cleared.
+        left_out   The last Grant has evicted it, and its agent may have to kill it.
+
+    These are about who may hold the training state, and hold replica_ids:
+
+        missed     It may hold state outside of the current quorum. No new history begins until
+                   that is ruled out, or the group is given up.
+        strangers  It has said Hello with such state, and was told to wait (strangers.py).
+        gone       It certainly holds no state: it has died, left, restarted, or was given up.
+                   The group may well be connected, as a joiner.
     """
 
     # The job has had quorums, but this lighthouse has begun without a record of the last one.
+    # `begin` sets this.
     has_lost_quorums = False
 
     def __init__(
@@ -292,15 +306,15 @@ class JobState:
         self._loaded_record = record
         # When the lighthouse began to serve this job, after its latest start.
         self.began_at = 0.0
-        # No new history begins while a group is missed, or while `are_holders_unknown` is set.
         self.missed: dict[str, Missed] = {}
-        # A record says with `forgotten=()` that it is unknown which groups may hold state.
+        # Some group may hold state, but its name is unknown. This also prevents a new history. The
+        # record stores `missed` as `forgotten`, where an empty tuple stands for this flag.
         self.are_holders_unknown = is_doubtful or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
-        # These groups certainly hold no state: they started anew, died, or were given up.
         self.gone: dict[str, None] = BoundedDict(GONE_KEPT_MAX)
         self.obsolete_branches = record.closed
         self.start_step = record.start_step  # the step at which the history began
+        # This id names the record, and so stays the same when the lighthouse restarts.
         self.lighthouse = record.lighthouse
         # A quorum id is (epoch, seq). Each start of the lighthouse begins a new epoch.
         self.epoch = record.epoch + 1
@@ -314,7 +328,7 @@ class JobState:
         self.current: Quorum | None = record.current
         # These proposals were sent, and the members may still adopt any of them.
         self.proposals: dict[QuorumId, Quorum] = {q.id: q for q in record.proposals}
-        # The newest proposal, or None if it was not sent to every member of the current quorum.
+        # The proposal that the current members were sent last. A change of quorum resets it.
         self.latest_proposal = next(reversed(self.proposals.values())) if self.proposals else None
         # The current quorum is the first of its history.
         self.is_founding = record.is_founding
@@ -335,18 +349,16 @@ class JobState:
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
         self.ending = Ending(record.failed)
-        # These members seem to have failed, and have not been evicted yet.
         self.suspects: dict[MemberId, Cause] = {}
         # For each replica_id, this is the highest incarnation that was evicted.
         self.evicted: dict[str, int] = {}
-        # Members that are left out for lack of progress, although they still send heartbeats. They
-        # may not know it yet.
+        # These members were suspected for lack of progress. Their links still answer, so an answer
+        # does not clear them. An entry outlasts the eviction, to tell the process why.
         self.stuck: dict[MemberId, Cause] = BoundedDict(STUCK_KEPT_MAX)
-        # These members are to leave at a step boundary.
         self.leaving: dict[MemberId, None] = {m: None for m in record.leaving if self.is_current(m)}
-        # These known members have said Goodbye. The value says whether the member held the state.
+        # The value says whether the member held the state when it said Goodbye.
         self.departed: dict[MemberId, bool] = {}
-        # The last Grant left these members out, and agents.py has not dealt with them yet.
+        # agents.py deals with these members, and then empties this dict.
         self.left_out: dict[MemberId, Cause] = {}
         self.how_others_went_on = ""  # after the last Grant, for logs
         self.failures = 0
@@ -356,7 +368,11 @@ class JobState:
         self._cached_incarnations: dict[str, list[MemberId]] = {}
 
     def _skip_ids_that_may_be_used(self, record: JournalRecord) -> None:
-        """Go on with higher ids than a newer, lost record could have issued."""
+        """Skip the epochs and incarnations that may have been issued since this record was written.
+
+        The record may be an old copy, and the lost newer one may have issued any number of ids.
+        Numbers that come from the wall clock (`ids_above`) are higher than those.
+        """
         ids_above = self.config.ids_above
         self.epoch = max(self.epoch, ids_above + 1)
         self.incarnation_limit = max(self.incarnation_limit, ids_above * INCARNATIONS_RESERVED)
@@ -391,7 +407,7 @@ class JobState:
 
     @property
     def served(self) -> Branch | None:
-        """The branch that ends with the current quorum."""
+        """The branch that ends with the current quorum. Unlike `issued`, it has no proposals."""
         return self.issued.up_to(self.current.id) if self.current is not None else None
 
     def has_issued(self, lighthouse: str, quorum_id: QuorumId) -> bool:
@@ -495,7 +511,8 @@ class JobState:
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # `newest` is set twice: `begin_epoch` needs the branch's, to note the gap that follows it.
+        # `begin_epoch` notes a gap from `newest` to the new epoch. So `newest` is first set to the
+        # branch's last id, and only afterwards moves into the new epoch.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
@@ -508,6 +525,7 @@ class JobState:
         self.stuck.clear()
         hellos = [stranger.hello for stranger in self.strangers.values()]
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
+        # A group stays missed only if its state is known to be on some other branch.
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
             missed_branch = stranger.branch if stranger is not None else missed.branch
@@ -574,7 +592,8 @@ class JobState:
         self.round = None
         self.latest_proposal = None
         self.is_founding = False
-        # The quorum of another lighthouse may have the same id.
+        # The cache is reset, since a quorum that is taken over from another record may have the
+        # same id as the cached one.
         self._cache_key = (None,)
         self._cached_members = {}
         self._cached_incarnations = {}
@@ -584,6 +603,7 @@ class JobState:
         self.leaving.clear()
 
     def evict(self, member: MemberId) -> None:
+        """Note that this incarnation, and every earlier one of its group, may never return."""
         name = member.replica_id
         self.evicted[name] = max(member.incarnation, self.evicted.get(name, 0))
 

@@ -1,4 +1,8 @@
-"""Measures from the members' heartbeats how fast a job steps, and who holds the others up."""
+"""Measures from the members' heartbeats how fast a job steps, and who holds the others up.
+
+`Pace` does the first, and `Stragglers` the second. Both only inform people: nobody is evicted for
+what is measured here.
+"""
 
 import bisect
 import collections
@@ -83,7 +87,8 @@ class Pace:
         # The seconds since the job's first step, split by what they were spent on.
         self._job_time = JobTime()
         # Each member reports how fast it has seen the job step with all its groups. This is the
-        # report with the most groups, and among those the one with the most steps.
+        # best of those reports: the one with the most groups, and among those the one with the most
+        # steps.
         self._full_pace = FullPace()
         self._saved_at: float | None = None
         self._failed_save: _FailedSave | None = None
@@ -111,8 +116,9 @@ class Pace:
         if self._first_step <= _NO_STEP:
             self._first_step = beat.step
         has_not_stepped = self._step == self._first_step
+        # If the reported step falls before the job has made any, the checkpoint has proved damaged,
+        # and the history begins with an older one.
         if has_not_stepped and 0 <= beat.step < self._step:
-            # The checkpoint has proved damaged, and the history begins with an older one.
             self._step = _NO_STEP
             self._first_step = beat.step
             self._recent.clear()
@@ -167,8 +173,9 @@ class Pace:
     def status(self, now: float) -> dict[str, object]:
         """Return the pace as plain JSON values.
 
-        The key "history" has the graph, oldest first. Each point has its age in seconds, the
-        steps per second since the previous point, and the loss.
+        "steps_per_s" is the pace of the last moments. "usual_steps_per_s" is the median pace with
+        all groups, for comparison. The key "history" has the graph, oldest first. Each point has
+        its age in seconds, the steps per second since the previous point, and the loss.
         """
         pairs = itertools.pairwise(self._points)
         graph = [(after, _rate(before, after)) for before, after in pairs]
@@ -204,7 +211,8 @@ class Pace:
     def _rates_of_slow_steps(self, now: float) -> tuple[float, float]:
         """Return the current and the usual steps a second, from the durations of single steps."""
         latest = list(self._durations)[-RECENT_SLOW_STEPS:]
-        # The step under way counts once it has taken longer than the one before.
+        # If the step under way has taken longer than the last complete one, it replaces that one.
+        # So the pace falls while the job stands still.
         latest[-1] = max(latest[-1], now - self._stepped_at)
         return 1 / statistics.mean(latest), 1 / statistics.median(self._durations)
 
@@ -217,7 +225,8 @@ def _usual_rate(graph: list[tuple[_Point, float]]) -> float | None:
     stepping = [(point.groups, rate) for point, rate in graph if rate > 0]
     if len(stepping) < POINTS_MIN:
         return None
-    # "All groups" is the largest number of groups that at least POINTS_MIN points have reached.
+    # "All groups" is the largest number of groups that at least POINTS_MIN points have reached. If
+    # the points have 2, 4, 4, 4 and 5 groups, it is 4.
     all_groups = sorted(groups for groups, _ in stepping)[-POINTS_MIN]
     return statistics.median_high(rate for groups, rate in stepping if groups >= all_groups)
 
@@ -257,9 +266,10 @@ class Stragglers:
     """Finds groups that compute for longer than the others, which wait for them in every step.
 
     A heartbeat has a member's committed steps, and its total computing time in each *section* (a
-    named part of the script). Time spent waiting for others is not included. The differences over a
-    minute give the computing time per step. A heartbeat costs O(1), and each member costs one
-    search in every WINDOW_S.
+    named part of the script). Time spent waiting for others is not included. Two heartbeats that
+    are WINDOW_S apart thus give the member's computing time per step, which is compared with the
+    median of the others. A heartbeat costs O(1), and each member costs one search in every
+    WINDOW_S.
     """
 
     def __init__(self) -> None:
@@ -283,6 +293,7 @@ class Stragglers:
         if now < window.began_at + WINDOW_S:
             return []
         steps = beat.steps - window.steps
+        # `step_ms` is the whole duration of a step. `per_step_ms` is only the computing in it.
         step_ms = (now - window.began_at) * 1e3 / max(steps, 1)
         if window.per_step_ms is not None:
             del self._sorted_ms[bisect.bisect_left(self._sorted_ms, window.per_step_ms)]
@@ -311,6 +322,7 @@ class Stragglers:
         usual_ms = self._median_of_others(window.per_step_ms)
         if window.per_step_ms - usual_ms < SLOW_SHARE * step_ms:
             return ""
+        # The member is slow. Find the section in which it exceeds the others' median the most.
         peers = [
             peer.section_ms
             for peer in itertools.islice(self._windows.values(), PEERS_MAX)
@@ -331,9 +343,11 @@ class Stragglers:
         )
 
     def _median_of_others(self, own_ms: float) -> float:
+        """Return the median of `_sorted_ms` without the member's own entry, `own_ms`."""
+        # This is the median's index in the list without that entry.
         middle = (len(self._sorted_ms) - 1) // 2
         if bisect.bisect_left(self._sorted_ms, own_ms) <= middle:
-            # Skip the member's own entry.
+            # The own entry lies at or before that index, and so shifts the median by one place.
             middle += 1
         return self._sorted_ms[middle]
 

@@ -3,20 +3,15 @@
 Heartbeats say what a member's training thread is doing, and for how long. A member that is not
 waiting for the others is a *laggard*. Its *limit* (timeout) is ten times the longest time that any
 member has lately computed between two collectives (core/hangs/learning.py). The limit counts from
-the moment when the last of the others began to wait.
+the moment when the last of the others began to wait. When it has passed, the laggard is asked for a
+fresh heartbeat (`ask`), and that heartbeat decides (`verdict`).
 
-A laggard gets a long fixed limit instead in three cases:
-
-- It has made few steps, and may still be importing, compiling or loading its first batches.
-- It evaluates. The limit restarts with each forward pass in eval mode.
-- All waiting groups have rejoined after a failure and count their own steps (ending.py). They may
-  be past the job's end, while the laggard saves the final model.
-
-A member in a *section* (a named part of the script) is never judged stuck. Nobody is judged stuck
-while the laggards are a majority.
+Nobody is judged stuck while the laggards are a majority, or while one of them fetches the state or
+is in a *section* (a named part of the script).
 
 A *newcomer* is a member in its first steps. If it compiles for long, groups that have trained for a
-while go on without it. It joins again when it is done.
+while go on without it (`judge_newcomer`). It is not ended like a stuck member, and joins again when
+it is done.
 
 The idea of the limit comes from adaptive accrual detectors, and from the learned section timeouts
 of NVIDIA's resiliency extension. Judging by whether others wait is our own: a job whose members all
@@ -83,7 +78,8 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: dict[MemberId, None] = {}
-        # Those of `_waiting` that are certainly not past the job's end (`Heartbeat.may_overrun`).
+        # Those of `_waiting` that certainly wait in a step that the job still has to make. The
+        # others may have run past the job's end (see `limit_of`).
         self._waiting_before_end: dict[MemberId, None] = {}
         self._last_wait_began_at = 0.0
         # How long each member's last transfer of the state from other members took.
@@ -105,6 +101,7 @@ class ProgressJudge:
         else:
             self._waiting.pop(member, None)
             laggard = self._laggards.get(member)
+            # A member that is still in the same activity keeps its entry, and with it `is_probed`.
             has_not_moved = (
                 laggard is not None
                 and abs(laggard.since - since) <= SAME_START_S
@@ -194,6 +191,7 @@ class ProgressJudge:
         laggard = self._laggards.get(member)
         if laggard is None or not self._learned.has_reports or len(self._laggards) > LAGGARDS_MAX:
             return None
+        # If an established member computes too, the newcomer is not the only cause of the wait.
         if not all(map(_is_newcomer, self._laggards.values())):
             return None
         # Going on without the newcomer costs the others another transfer of their state. So they
@@ -213,7 +211,17 @@ class ProgressJudge:
         return Stuck(member, detail, Cause.WARMING_UP)
 
     def limit_of(self, beat: Heartbeat) -> float:
-        """Return for how many seconds the member that sent this heartbeat may stand still."""
+        """Return for how many seconds the member that sent this heartbeat may stand still.
+
+        That is the learned limit, except in three cases, which get the long fixed one:
+
+        - The member has made few steps, and may still be importing, compiling or loading its first
+          batches.
+        - It evaluates. The limit restarts with each forward pass in eval mode.
+        - It may have finished the training, and be saving the final model. That is possible if all
+          waiting groups have rejoined after a failure and count their own steps, because they may
+          then wait in a step beyond the job's last one (ending.py).
+        """
         usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
         is_warming_up = beat.steps < STEPS_ENOUGH
         is_evaluating = beat.activity is Activity.EVALUATING
@@ -223,6 +231,7 @@ class ProgressJudge:
         return usual
 
     def _awaited_since(self, laggard: _Laggard) -> float:
+        """Return since when all waiting members have waited for the laggard's current activity."""
         return max(laggard.since, self._last_wait_began_at)
 
     def _are_laggards_few(self) -> bool:

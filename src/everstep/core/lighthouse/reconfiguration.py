@@ -56,7 +56,8 @@ from everstep.core.types import (
 PROPOSAL_PAUSE_MIN_S = 0.01
 # A suspect with one of these causes may be alive, so any later evidence replaces the cause.
 WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)
-# A round does not wait for a suspect with one of these causes. A closed link may still open again.
+# A round never waits for a suspect with one of these causes. LINK_CLOSED is not among them, since a
+# closed link may open again.
 WILL_NOT_RETURN = (*KNOWN_DEAD, Cause.SUPERSEDED)
 NOBODY_HOLDS = "every group that held the state is dead; the next group to connect starts over"
 
@@ -76,10 +77,11 @@ class Reconfigurer:
         self._propose_at = 0.0
         # A proposal is waiting for `_propose_at`.
         self._is_proposal_deferred = False
-        # If the last holder of the state is asked to leave, it stays until this time, because
-        # another group may come to take the state over.
+        # The job ends when its last members leave, unless a *successor* takes over their state. So
+        # they may put off leaving, in two ways. If no joiner is in sight, they stay until this
+        # time, in case one connects. lighthouse.py sets it.
         self.successor_deadline: float | None = None
-        # Before the last members leave, they wait once for joiners that cannot be proposed yet.
+        # If a joiner is connected but cannot be proposed yet, they wait for it, but only once.
         # The flag is set when that wait begins. The deadline is reset to None when the wait ends.
         self._has_awaited_joiners = False
         self._joiners_deadline: float | None = None
@@ -101,15 +103,18 @@ class Reconfigurer:
             state.note_gone(member.replica_id)
         if member in state.suspects:
             return self._add_evidence(member, cause, now)
+        # A joiner that is in no proposal yet can be evicted without a round.
         if member not in state.known_members:
             return self._evict(member, "contact was lost while it waited to join: " + detail)
         out = self._note_suspect(member, cause, detail)
         if not state.is_current(member):
+            # It is only in a proposal. The members have not adopted that yet, as far as is known.
             out += self._evict(member, "suspected while joining: " + detail)
         if state.round is not None:
             state.round.reports.pop(member, None)
             state.round.unanswered.pop(member, None)
             if state.is_current(member):
+                # The suspect may be alive. If it answers this Notice in time, it is cleared.
                 out += self._notice([member], cause, detail)
             out += self.try_grant(now)
         elif state.is_current(member):
@@ -122,8 +127,8 @@ class Reconfigurer:
         """Act on more evidence against a member that is a suspect already."""
         state = self._state
         self._revise_cause(suspect, cause)
-        # Usually a round waits for no suspect. It does if all members had fallen silent together,
-        # and then this evidence may end the wait.
+        # Usually a round waits for no suspect. The exception is that all members had fallen silent
+        # together (see `ready`). Evidence that the suspect will not return ends that wait.
         if state.round is None or suspect not in state.round.unanswered:
             return []
         if cause not in WILL_NOT_RETURN:
@@ -134,8 +139,12 @@ class Reconfigurer:
     def _revise_cause(self, suspect: MemberId, cause: Cause) -> None:
         """Keep the stronger of a suspect's two causes (rule G1b).
 
-        Most evidence comes only once. If it were dropped, the job would wait forever for a member
-        that is dead.
+        An agent's report of the process's end replaces any cause. A cause in GONE_FOR_CERTAIN
+        replaces any that is not in it. WEAK_EVIDENCE is replaced by anything.
+
+        Most evidence comes only once. Suppose that a member is suspected for its silence, and then
+        its agent reports its death. If that report were dropped, the member would still count as
+        possibly alive, and a job without other holders would wait for it without end.
         """
         known = self._state.suspects[suspect]
         shows_it_gone = cause in GONE_FOR_CERTAIN and known not in GONE_FOR_CERTAIN
@@ -172,7 +181,10 @@ class Reconfigurer:
     def open_round(
         self, victims: tuple[MemberId, ...], cause: Cause, detail: str, now: float
     ) -> list[Effect]:
-        """Open a failure round, and send every known member the Notice that freezes it."""
+        """Open a failure round, and send every known member the Notice that freezes it.
+
+        `victims` are only named in the Notice and in the event. They do not become suspects here.
+        """
         state = self._state
         assert state.current is not None
         state.failures += 1
@@ -220,10 +232,14 @@ class Reconfigurer:
         member = report.member
         if member in state.stuck:
             return []
+        # This must come before the member's suspicion is cleared, since it checks that every member
+        # is a suspect.
         silent = self._others_if_all_silent(member)
         if member in state.known_members:
             out += self.clear_suspicion(member, "it answered the round")
         state.round.reports[member] = report
+        # The answer may show that the members have adopted a proposal. The round then has to hear
+        # from the members of that quorum.
         if (
             report.has_state
             and report.quorum_id is not None
@@ -231,6 +247,8 @@ class Reconfigurer:
         ):
             out += self._restate_round()
         state.round.unanswered.pop(member, None)
+        # After a network outage, the first member to answer must not get a Grant that evicts all
+        # the others. So the round waits another heartbeat timeout for them.
         if silent:
             state.round.unanswered |= dict.fromkeys(silent)
             state.round.deadline = now + state.config.heartbeat_timeout_s
@@ -263,6 +281,7 @@ class Reconfigurer:
         return [*self._restate_round(), *self.try_grant(now)]
 
     def _restate_round(self) -> list[Send]:
+        """Send the Notice to the current members that have not answered, and wait for them."""
         state = self._state
         assert state.round is not None
         assert state.current is not None
@@ -332,7 +351,7 @@ class Reconfigurer:
             case Lost():
                 return self._tell_why_undecided(way_out.waiting(state, now) or NOBODY_HOLDS)
             case Won(survivors) if self._may_evict_last_holder(survivors):
-                # Within the link's grace they connect again, or become suspects themselves.
+                # Wait. Within `link_grace_s` the survivors connect again, or become suspects too.
                 return []
             case Won(survivors):
                 out = self._judge_paths(survivors, now)
@@ -343,7 +362,8 @@ class Reconfigurer:
     def _may_evict_last_holder(self, survivors: tuple[MemberId, ...]) -> bool:
         """Return whether all survivors have lost their links, while a suspect still has its own.
 
-        The survivors may have died after they answered. Then only that suspect holds the state.
+        The survivors may have died after they answered. Then only that suspect holds the state, and
+        a Grant would evict it.
         """
         is_connected = self._roster.is_connected
         if any(map(is_connected, survivors)):
@@ -408,6 +428,7 @@ class Reconfigurer:
         known = state.known_members
         reports = [round_.reports[m] for m in survivors]
         out: list[Effect] = []
+        # A member whose report contradicts the others is faulty, and is left out as well.
         for report in contradicting(reports):
             out += self._note_suspect(report.member, Cause.CONTRADICTORY, f"it reports {report}")
         survivors = tuple(m for m in survivors if m not in state.suspects)
@@ -422,7 +443,8 @@ class Reconfigurer:
         state.latest_proposal = None
         suspects = dict(state.suspects)
         state.suspects.clear()
-        # A restarted group is *relieved* of further steps once all older members have finished.
+        # A group that has returned after a failure is *relieved* of further steps once all older
+        # members have finished the training (ending.py).
         relieved = tuple(m for m in state.ending.relieved_in(old) if m in kept)
         for member in left_out:
             if member not in state.departed:
@@ -509,7 +531,7 @@ class Reconfigurer:
         ]
 
     def tell_evicted(self, member: MemberId, detail: str) -> list[Effect]:
-        """Evict this incarnation for ever (rule G7), and tell its process if that is connected.
+        """Evict this incarnation for good (rule G7), and tell its process if that is connected.
 
         A stuck process ends. Any other one goes on under a new incarnation.
         """
@@ -603,6 +625,7 @@ class Reconfigurer:
             self._joiners_deadline = None
         if not state.leaving:
             self._has_awaited_joiners = False
+        # No proposal is made during a round. `_grant` calls this method again afterwards.
         if state.round is not None or current is None or not current.members:
             return []
         if not (self._joiners or state.leaving or state.latest_proposal or self.is_stopped):
@@ -651,12 +674,16 @@ class Reconfigurer:
             return {}
         joiners = self._members_to_add(current)
         staying = {m.id: m for m in current.members if m.id not in self._state.leaving}
+        # If all members want to leave, they all stay for as long as a successor may take over.
         if not staying and (joiners or self._expects_successor(now)):
             staying = {m.id: m for m in current.members}
         return staying | joiners
 
     def _expects_successor(self, now: float) -> bool:
-        """Return whether a group may still get ready to take over from the last members."""
+        """Return whether a group may still get ready to take over from the last members.
+
+        The first call that finds a joiner which is not ready yet begins the wait for that joiner.
+        """
         joiners = filter(None, map(self._roster.of, self._joiners))
         # A joiner will not enter if it runs another release of Everstep (`kept_out_for`), or has
         # stopped trying to join (`stays_out_for`).
@@ -670,14 +697,16 @@ class Reconfigurer:
         return self._joiners_deadline is not None
 
     def stop_awaiting_joiners(self) -> None:
-        """Keep the leavers from waiting for joiners, since they have waited for a slow member.
+        """Use up the leavers' one wait for joiners.
 
-        That member is evicted and becomes a joiner, and must not get a second wait.
+        Call this when a member is evicted because the leavers have waited too long for its first
+        steps (leaving.py). It comes back as a joiner, and would make them wait a second time.
         """
         self._has_awaited_joiners = True
         self._joiners_deadline = None
 
     def _runs_release(self, joiner: Peer, job_releases: tuple[str, ...] | None) -> bool:
+        """Return whether the joiner runs the job's release of Everstep. A test overrides this."""
         return joiner.hello.releases == job_releases
 
     def _members_to_add(self, current: Quorum) -> dict[MemberId, Member]:
@@ -694,8 +723,9 @@ class Reconfigurer:
                 continue
             if not self._runs_release(peer, job_releases):
                 continue
-            # A joiner whose script still computes was left out, and has not noticed that yet.
-            # One that is *away* has failed in a try to join, and must not be let in again yet.
+            # An evicted process says Hello again at once, from its link thread, while its script
+            # may still be compiling. If it were let in now, the members would wait for it again. A
+            # joiner that is *away* has stepped aside, and is not ready for another try.
             if not is_running_script(peer.heartbeat) and not peer.is_away:
                 added[member] = self._state.ending.as_joiner(peer.address)
         return added

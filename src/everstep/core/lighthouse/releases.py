@@ -12,8 +12,9 @@ from everstep.core.lighthouse.lighthouse_state import JobState, Peer
 from everstep.core.messages import Effect, Log, Refused, Waiting
 from everstep.core.types import MemberId, RefusalCode
 
-# Once all members are gone, this refusal goes to each joiner that was kept out while they trained.
-# The checkpoint that it has loaded may be outdated, so the job must not begin again from it.
+# Suppose that a joiner loads a checkpoint and is kept out, while the members train on and save
+# newer checkpoints. Then all members go. If the joiner now began a history, the job would fall back
+# to its old checkpoint. So it gets this refusal instead.
 OUTLIVED = Refused(
     RefusalCode.JOB_ENDED,
     "this group was kept out because the job's workers ran another release, and they are gone now: "
@@ -22,9 +23,10 @@ OUTLIVED = Refused(
 
 
 def of_job(state: JobState) -> tuple[str, ...] | None:
-    """Return the releases that a member has named in its Hello, or None if no member was heard.
+    """Return the releases that the job's members run, or None if no member has said Hello yet.
 
-    Hello is a group's first message on a connection. It lists each release that its ranks run.
+    A Hello lists each release that the group's ranks run. All members have the same list, so the
+    first one that is found will do.
     """
     members = state.current.member_ids if state.current is not None else ()
     heard = (peer for peer in map(state.roster.of, members) if peer is not None)
@@ -48,7 +50,10 @@ def why_kept_out(peer: Peer, job_releases: tuple[str, ...] | None) -> str:
 
 
 def warn_kept_out(state: JobState, joiners: Iterable[MemberId]) -> list[Effect]:
-    """Tell each of these joiners, once, if its release keeps it out."""
+    """Tell each of these joiners, once, if its release keeps it out.
+
+    If the job trains meanwhile, the joiner is also marked as `may_be_outdated` (see OUTLIVED).
+    """
     out: list[Effect] = []
     job_releases = of_job(state)
     for peer in filter(None, map(state.roster.of, joiners)):

@@ -1,24 +1,28 @@
 """Decides whether a process that connects with training state in memory keeps that state.
 
-The *record* is what the lighthouse's journal has of the job. A *branch* is the sequence of quorums
-that led to a state (core/branches.py). The *served* state is the one of the current quorum.
+Suppose that the lighthouse restarts with an old copy of its journal, or with none. The groups have
+trained on, and now say Hello with a quorum that it does not know. Evicting them would destroy the
+job's newest state. So a living group that knows more overrules the journal's record. These are
+rules G10 to G12 of docs/protocol.md.
 
-These are rules G10 to G12 of docs/protocol.md. A living group that knows more overrules the record.
-A process outside the quorum must drop its state only if a living member has the same or a later
-state, the job has finished with that state, or the operator has given it up. Otherwise the process
-is a *stranger*: it keeps its state, trains on if it can, and repeats its Hello. Meanwhile the job
-does not begin anew.
+A process outside the quorum must drop its state only in these cases:
 
-If no connected member holds the served state, the lighthouse takes over the strangers' newest
-quorum, once every member of that quorum is here or gone for certain. A majority is not enough,
-because a missing member may have gone on alone. A member that is gone may have passed its state on
-to a group that joined later. So a lighthouse that has lost its record first waits for such groups.
+- A connected member has the same state, or a later step of it.
+- The state is *obsolete*: the job has finished with it, the operator has given it up, or the job
+  resumes from a checkpoint that has all its steps.
 
-If a member does hold it, the served state and the strangers' are *rivals*, and the operator chooses
-between them.
+Otherwise the process is a *stranger*: it keeps its state, trains on if it can, and repeats its
+Hello. No new history begins meanwhile. What follows depends on the *served* state, which is the
+state of the lighthouse's current quorum:
 
-In JobState, `issued` is the branch of all quorums that the record has issued, and `missed` has the
-groups that may hold state outside of the current quorum.
+- If a connected member holds the served state, that and the strangers' state are *rivals*. The
+  operator chooses between them.
+- If none does, the lighthouse *takes over* the strangers' newest quorum: it makes that quorum the
+  current one in its record.
+
+States are compared by their *branch*, the sequence of quorums that led to them (core/branches.py).
+`a.continues(b)` means that state a is b, or descends from it. JobState's `served` is the branch of
+the current quorum, and `issued` that of all quorums and proposals that the record has issued.
 """
 
 import msgspec
@@ -33,7 +37,7 @@ from everstep.core.messages import Close, Effect, Hello, Log, Refused, Waiting
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import Quorum, QuorumId, RefusalCode
 
-# This is below every step that a process with state can report.
+# This stands for the step of a checkpoint if there is none. It is below the step of every state.
 _NO_CHECKPOINT = -1
 # A verdict is the refusal of a Hello, or None, and the effects that go with it.
 Verdict = tuple[Refused | None, list[Effect]]
@@ -42,14 +46,16 @@ Verdict = tuple[Refused | None, list[Effect]]
 class _UnseenState(msgspec.Struct):
     """The groups whose state the operator has given up before anybody had seen it.
 
-    No branch identifies that state, so it is recognised by the group's name alone.
+    Suppose that group B is unreachable, and the operator starts a new history. If B connects later,
+    it must drop its state. But the lighthouse may never have learned that state's branch, and so
+    cannot mark it as obsolete. It recognises the state by the group's name instead.
     """
 
     # The groups that were missed when the operator gave the state up, or None if nobody knew which
     # groups exist.
     missed: frozenset[str] | None
-    # These groups have restarted. So state that turns up under their names need not be the state
-    # that was given up.
+    # These groups have connected without state since, so the state that was given up is gone. State
+    # that turns up under their names later is another one, and is judged as usual.
     started_anew: set[str]
 
     def has(self, group: str) -> bool:
@@ -67,12 +73,16 @@ class Strangers:
         # The operator started a new history while absent groups might still have held state.
         # That state stays given up until the job ends.
         self._given_up_unseen: _UnseenState | None = None
-        # `state.is_state_given_up` may also come from the journal. This flag says that the
-        # operator gave the order to this very process, so it covers unknown quorums too.
+        # The operator has told this very lighthouse process to start a new history. The order then
+        # covers every state, even of quorums that the record does not know. If
+        # `state.is_state_given_up` only comes from the journal, it may be an old order, and covers
+        # just the quorums that the record has issued.
         self._was_told_to_give_up = False
+        # The quorum for which `stop_missing_outdated` has last run.
         self._last_checked_quorum: QuorumId | None = None
-        # The text that asks the operator to choose is cached while the groups of each rival state
-        # stay the same, even though the steps in it get out of date.
+        # The text that asks the operator to choose is built again only when the rivals' groups
+        # change, although its step numbers get out of date. Each new text would make the processes
+        # repeat their warning.
         self._rival_groups: list[list[str]] = []
         self._choice_text = ""
         self._has_warned_of_rivals = False
@@ -84,10 +94,13 @@ class Strangers:
         state = self._state
         branch = _branch_of(hello)
         if branch is None:
+            # The process has no state, and is never refused here. But it may know of quorums that
+            # the record lacks.
             if self._given_up_unseen is not None:
                 self._given_up_unseen.started_anew.add(hello.report.member.replica_id)
             out = self._drop_record_if_outdated(hello, None, now) + self._miss_peers_of(hello, now)
-            # This comes last, since it makes the Hello's quorum id count as seen.
+            # This must come last. It records the Hello's quorum id as seen, and the two calls above
+            # act only on an id that was not seen before.
             self._advance_ids_past(hello)
             return None, out
         # `gone` has the groups that certainly hold no state, and this one does hold some.
@@ -105,6 +118,8 @@ class Strangers:
             state.stop_missing(name)
             return self._refuse_obsolete(hello)
         out = self._drop_record_if_outdated(hello, branch, now)
+        # A member keeps its place. Any other process is passed on only because a member has its
+        # state, or a later step of it. admission.py then evicts it, and it joins again.
         if state.current is not None and (is_member or self._is_held_by_member(branch)):
             state.stop_missing(name)
             return None, out
@@ -139,6 +154,8 @@ class Strangers:
         state = self._state
         if any(obsolete.continues(branch) for obsolete in state.obsolete_branches):
             return True
+        # A state from a quorum that the record has never issued may be newer than all that the
+        # record knows. So only an order of the operator makes such a state obsolete.
         is_known = state.has_issued(hello.lighthouse, branch.newest)
         if state.is_state_given_up and (is_known or self._was_told_to_give_up):
             return True
@@ -152,14 +169,16 @@ class Strangers:
         state = self._state
         report = hello.report
         if state.current is None:
+            # The next history will begin at the newest checkpoint that a joiner has loaded.
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
         elif branch.history == state.history:
+            # A state of the running history is never older than that history's checkpoint.
             start_step = _NO_CHECKPOINT
         else:
             start_step = state.start_step
-        # Only a process that waits for the lighthouse (`is_unsettled`) cannot have made another
-        # step since its report.
+        # If the steps are equal, the process may have made another one since its report. That is
+        # ruled out only if it cannot go on without the lighthouse (`is_unsettled`).
         return report.step < start_step or (report.step == start_step and report.is_unsettled)
 
     def _refuse_obsolete(self, hello: Hello) -> Verdict:
@@ -169,7 +188,8 @@ class Strangers:
         if state.is_state_given_up:
             return Refused(RefusalCode.JOB_ENDED, GIVEN_UP), []
         if state.current is None and (state.ended or not state.joiners):
-            # If it went on under a new incarnation, it would found a history with stale weights.
+            # EVICTED would make the process a joiner. With nobody to get the state from, it would
+            # found a new history with the stale weights that it has in memory.
             return Refused(RefusalCode.JOB_ENDED, "the job ended while this group was away"), []
         detail = f"the job has gone on without the state of {member}; it recovers and joins again"
         out: list[Effect] = [of_member(EventKind.MEMBER_EVICTED, member, evidence=detail)]
@@ -182,8 +202,12 @@ class Strangers:
     ) -> list[Effect]:
         """Forget the record's quorums if this process proves that the job has moved past them.
 
-        If the lighthouse has already formed a new quorum from that record, the record stays. The
-        served state and the process's state are then rivals.
+        Suppose that the record ends with quorum 5, and the process is in quorum 7, which descends
+        from 5. Then the record is an old copy. Its quorum is dropped, and its members count as
+        missed, since each of them may hold a later state.
+
+        If the lighthouse has already formed a new quorum from the old record, quorum 7 does not
+        descend from that one. The record then stays, and the two states are rivals.
         """
         state = self._state
         newest = hello.report.newest
@@ -195,8 +219,8 @@ class Strangers:
             and branch.continues(served)
             and not state.has_issued(hello.lighthouse, branch.newest)
         )
-        # Even a process without state may have heard of a later quorum. `has_passed` only looks at
-        # quorum ids (`gaps` are ranges of skipped ones), so the branch needs no history.
+        # Even a process without state may have heard of a later quorum. It has no history to name,
+        # so its Branch is built with "". That is enough for `has_passed`, which compares only ids.
         knows_later_quorum = (
             newest is not None
             and self._names_unknown_quorum(hello)
@@ -239,17 +263,19 @@ class Strangers:
         """
         state = self._state
         newest = hello.report.newest or QuorumId(0, 0)
-        # Ids from another record may clash with any id of our epoch, so they are compared with 0.
         is_our_record = hello.lighthouse == state.lighthouse
         if is_our_record:
             state.highest_id_seen = max(state.highest_id_seen, newest)
+        # The next ids that we issue must be higher than any that the process knows. An id from our
+        # own record is harmless if we have reached it already. With an id from another record we
+        # take no such chance: any id of our epoch, or of a later one, forces a new epoch.
         is_ahead = newest > QuorumId(state.epoch, state.seq if is_our_record else 0)
         rounds = state.rounds_opened if is_our_record else 0
         if is_ahead or (hello.round.epoch, hello.round.n) > (state.epoch, rounds):
             state.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
 
     def _close_links(self, why: str) -> list[Effect]:
-        """Forget every process. Those that live say Hello again, and are judged anew."""
+        """Forget every process. Those that live say Hello again, which is judged as usual."""
         state = self._state
         out: list[Effect] = []
         for peer in list(self._roster.peers()):
@@ -278,8 +304,10 @@ class Strangers:
         came_at = before.came_at if before else now
         state.strangers[name] = Stranger(hello, branch, heard_at=now, came_at=came_at)
         if state.ended:
+            # This state is not obsolete, so the end that the record shows is an earlier run's.
             state.ended = False
             state.history = ""
+        # The stranger names the groups that it has trained with, so the holders now have names.
         state.are_holders_unknown = False
         peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
         are_new = [state.note_missed(group, now, branch) for group in (name, *peers)]
@@ -316,7 +344,10 @@ class Strangers:
         ]
 
     def _quorum_of(self, branch: Branch) -> Quorum | None:
-        """Return the branch's last quorum, or None. A stranger sends it in its second Hello."""
+        """Return the branch's last quorum with its members, or None if no stranger has sent it.
+
+        A process includes its quorum in a Hello only after it has been refused as a stranger.
+        """
         quorums = (s.hello.quorum for s in self._state.strangers.values() if s.branch == branch)
         return next((q for q in quorums if q is not None and q.id == branch.newest), None)
 
@@ -324,6 +355,8 @@ class Strangers:
         """Return the branch whose last quorum can be taken over now, or None and the reason."""
         state = self._state
         strangers = list(state.strangers.values())
+        # If the record has a quorum, only a state that this quorum does not continue may replace
+        # it, and only after all its members have failed to reconnect in time.
         if state.served is not None:
             if choice := self.choice(now):
                 return None, choice
@@ -341,6 +374,9 @@ class Strangers:
             return None, way_out.waiting(state, now) or reason
         came_at = min(stranger.came_at for stranger in strangers)
         is_in_record = state.has_issued(branch.lighthouse, branch.newest)
+        # If the record knows the strangers' quorum, the job may have gone on without them and saved
+        # checkpoints before it died. A restarted group would bring such a checkpoint, which makes
+        # the strangers' state obsolete. So the first joiner gets some time to connect.
         if is_in_record and not state.joiners and now < came_at + state.config.join_timeout_s:
             return None, "the lighthouse waits, as a restarted group may bring a later checkpoint"
         if not is_in_record and self._may_newer_state_come(quorum, now):
@@ -351,8 +387,10 @@ class Strangers:
     def _may_newer_state_come(self, quorum: Quorum, now: float) -> bool:
         """Return whether a group that nobody has named may still connect with a newer state.
 
-        A member that is gone may have trained on with groups that joined after this quorum. Only
-        the lost record knew those groups, so they get the usual `return_timeout_s` to connect.
+        Suppose that A and B train, and B is cut off. A goes on, C joins it, and then A dies and the
+        record is lost. B connects with the quorum of A and B, and cannot know that C has a newer
+        state. So unless every member of the quorum is here with its state, groups like C get the
+        usual `return_timeout_s` to connect.
         """
         state = self._state
         if not state.has_lost_quorums or now >= state.began_at + state.config.return_timeout_s:
@@ -369,7 +407,8 @@ class Strangers:
     def _is_complete(self, quorum: Quorum, branch: Branch, now: float) -> bool:
         """Return whether every member of the quorum is here as a stranger, or gone for certain.
 
-        If a member is neither, its group is added to `state.missed`, and the check stops there.
+        A majority is not enough, because a missing member may have gone on alone, and hold a newer
+        state. The first such member's group is added to `state.missed`, and the check stops there.
         """
         state = self._state
         for member in quorum.member_ids:
@@ -390,7 +429,8 @@ class Strangers:
         members = [*quorum.member_ids, *(hello.report.member for hello in hellos)]
         state.raise_incarnations(max(member.incarnation for member in members))
         out: list[Effect] = []
-        # Joiners get new incarnations, since the lost part of the record may have used theirs.
+        # The lost part of the record may have given the joiners' incarnations to other processes.
+        # Evicting the joiners gives them new ones.
         for joiner in state.joiners:
             out += self._reconfigurer.tell_evicted(
                 joiner, "the lighthouse takes over a running job"
@@ -424,8 +464,8 @@ class Strangers:
         holders = list(state.holders())
         step = max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders)
         names = [peer.member.replica_id for peer in holders]
-        # `keep` takes a name that a member and a stranger share to mean the stranger. So the
-        # served state is not offered under such a name.
+        # The operator chooses a state by naming one of its groups. If a member and a stranger share
+        # a name, `keep` picks the stranger. So the served state is not offered under that name.
         rivals = [Rival([name for name in names if name not in state.strangers], step)]
         for branch in self._newest_branches(here):
             reports = [s.hello.report for s in here if s.branch == branch]
@@ -464,11 +504,13 @@ class Strangers:
     def keep(self, group: str, now: float) -> list[Effect]:
         """Keep this group's state, as the operator has chosen.
 
-        The rival groups drop their state after their next Hello.
+        The other states are marked as obsolete. Strangers with such a state drop it after their
+        next Hello. If a stranger's state is kept, the lighthouse takes over that stranger's quorum.
         """
         state = self._state
         if not self.can_keep(group, now):
             return []
+        # `chosen` is None if the group is a member, so that the served state is kept.
         chosen = state.strangers.get(group)
         kept = chosen.branch if chosen is not None else state.served
         assert kept is not None
