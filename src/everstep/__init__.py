@@ -81,6 +81,7 @@ __all__ = ["__version__", *_HOMES]
 
 
 def __getattr__(name: str) -> object:
+    # A script for an earlier release may use a moved module as an attribute: `everstep.config`.
     if f"everstep.{name}" in MOVED:
         return importlib.import_module(f"everstep.{name}")
     home = _HOMES.get(name)

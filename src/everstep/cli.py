@@ -24,7 +24,8 @@ from everstep.settings import addresses, receiver, spelling
 if TYPE_CHECKING:
     from everstep.link.dial import LinkTarget
 
-# Commands that are kept for scripts of earlier releases. `everstep --help` does not list them.
+# Commands that are kept for scripts of earlier releases. They are not in HEADINGS, so `--help` does
+# not list them. docs/generate.py reads this constant.
 FORMER_COMMANDS = ("admit",)
 # `everstep --help` lists the commands under these headings.
 HEADINGS = {
@@ -69,7 +70,7 @@ def main() -> None:
         # `run` and `config show` take torchrun's options, and have their own parser.
         if arguments[:1] == ["run"] or arguments[:2] == ["config", "show"]:
             sys.exit(_run(arguments))
-        # The argument of `config explain` may look like an option.
+        # In `config explain --max-restarts`, argparse would take the argument for an option.
         if arguments[:2] == ["config", "explain"]:
             sys.exit(_explain(arguments[2:]))
         if arguments and arguments[0].endswith(".py"):
@@ -155,7 +156,10 @@ def _commands_in_groups() -> str:
 
 
 def option(*flags: str, kind: spelling.Kind[Any] | None = None, **kwargs: Any) -> Option:
-    """Declare an option for argparse. `kind` parses its value, or raises ConfigError."""
+    """Declare an option for argparse. `kind` parses its value, and raises ConfigError if it is bad.
+
+    The last of `flags` names the option in that error.
+    """
     if kind is not None:
         kwargs["type"] = lambda text: kind.parse(text, flags[-1])
     return flags, kwargs
@@ -302,6 +306,8 @@ def lighthouse(args: Namespace) -> None:
     from everstep.logs import configure_logging
     from everstep.settings.config import LighthouseSettings, job_token
 
+    # Most options are named like a field of LighthouseSettings. An option that was not given is
+    # None, and is left out so that the field's default applies.
     given = {name: value for name, value in vars(args).items() if value is not None}
     given["jobs"] = tuple(given.get("jobs", ()))
     given |= _where_to_listen(args.bind, args.port)
@@ -323,9 +329,9 @@ def lighthouse(args: Namespace) -> None:
 
 
 def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
-    """Return the settings that `--bind HOST:PORT` and `--bind PORT` stand for.
+    """Split the value of `--bind`, which may be HOST, HOST:PORT or PORT, into `bind` and `port`.
 
-    A setting that the result lacks stays as the user gave it.
+    The result has only the settings that replace what the user typed, and may be empty.
     """
     # `--bind 0` is short for 0.0.0.0, and is not a port. LighthouseSettings rejects an empty value.
     if bind is None or spelling.unquoted(bind) in ("", "0"):
@@ -355,7 +361,7 @@ def _is_lighthouse_given(args: Namespace) -> bool:
 
 
 def _has_lighthouse(args: Namespace, job: str | None) -> bool:
-    """Return whether there is a lighthouse to ask: one that is named, or the job's local one."""
+    """Return whether the user has named a lighthouse, or one runs for the job on this machine."""
     from everstep.link import local_lighthouses
 
     return _is_lighthouse_given(args) or bool(local_lighthouses.running(job))
@@ -595,8 +601,9 @@ def page(args: Namespace) -> None:
 
     target = _target(args)
     if addresses.as_page(target.url) is not None:
-        # The address looks like a web page's, but a proxy may serve a lighthouse there. If it is
-        # a page, this call raises an error that explains the mistake.
+        # The given address ends in /jobs/NAME, so the user may have passed a job's web page instead
+        # of the lighthouse. But a proxy may also serve a lighthouse at such a path. So we ask it
+        # for its status. If it is a web page, that raises an error which explains the mistake.
         lighthouse_status(target)
     token = target.credentials.token
     key = ""
@@ -634,6 +641,7 @@ def doctor(args: Namespace) -> int:
             continue
         if finding.is_fatal:
             is_fatal = True
+        # A finding without a remedy means that all is well.
         if not finding.remedy:
             _print_line(f"ok   {finding.what}: {finding.detail}")
             continue
@@ -659,6 +667,7 @@ def demo(args: Namespace) -> None:
     environ = _without_foreign_variables()
     # The demo runs on the CPU, since the machine's GPUs might not divide among the groups.
     environ |= {"CUDA_VISIBLE_DEVICES": "", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+    # The worker that kills itself writes the time of its death into this file.
     kill_time_file = os.path.join(tempfile.gettempdir(), f"everstep-demo-{os.getpid()}")
     command = ["run", "--replica-groups", "3", "--max-restarts", "1"]
     command += ["-m", "everstep.demo", kill_time_file]

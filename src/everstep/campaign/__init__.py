@@ -1,13 +1,16 @@
 """`everstep campaign`: runs a training script through many failures, and judges the result.
 
+course.py     runs the campaign from beginning to end; start reading there
+plan.py       holds the campaign's options
 schedule.py   draws the failures from a seed
 sandbox.py    gives the campaign a network, mounts and processes of its own
-job.py        runs the script on machines that network.py makes, and follows its steps
-probe.py      is loaded into each worker, and writes its steps down
-strikes.py    makes the failures, those of the checkpoints with storage.py
+machines.py   emulates several machines on one computer; network.py connects them
+job.py        runs the script on those machines, and follows its steps
+probe.py      is loaded into each worker, and writes the worker's steps down
+strikes.py    causes the failures
+storage.py    provides a disk for the checkpoints that can be made to fail
 judge/        reads what was written down, and knows nothing of Everstep
-results.py    writes the judge's findings as JSON, as table.py's tables and as picture.py's SVG
-course.py     does all that in order
+results.py    writes the judge's findings as JSON, as tables (table.py) and as SVG (picture.py)
 """
 
 from everstep.campaign.probe import note_batch

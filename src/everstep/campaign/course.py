@@ -1,8 +1,8 @@
-"""The course of a campaign: each contender meets the failures, and is then judged.
+"""Runs a campaign from beginning to end: puts each contender through the failures, and judges it.
 
 A *contender* is Everstep, or a baseline that it is compared with, such as torchft. probe.py is
-loaded into every worker, and records its steps. With `--replay`, the judge then trains the recorded
-steps again.
+loaded into every worker, and records its steps. The *judge* (judge/) checks those records. With
+`--replay` it also trains the recorded steps again in plain PyTorch, and compares the weights.
 """
 
 import concurrent.futures
@@ -31,13 +31,15 @@ from everstep.errors import ConfigError, EverstepError
 
 # Writing the results takes processor time from the job, so it is not done more often than this.
 WRITE_EVERY_S = 60.0
-# The job makes this many more steps, so that a probe has time to save the final weights.
+# At the end a worker is ordered to save its weights. The job makes this many more steps, so that
+# the worker has time to do so.
 FINAL_SAVE_STEPS = 3
 
 
 def run(plan: Plan, environ: Mapping[str, str], baselines: Sequence[Contender] = ()) -> int:
     """Carry the plan out, and return the exit code: 0 if Everstep's run has passed."""
     plan.check()
+    # This starts the whole program again within the sandbox, and returns only in that new process.
     sandbox.enter(environ)
     _check_replay_file(plan)
     results = Results(plan)
@@ -89,9 +91,11 @@ def _put_through_failures(
 
 
 def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, str]:
-    """Make the run's folder, and return the environment of its machines."""
+    """Make the folder for one contender's run, and return the environment of its machines."""
     for name in ("steps", "orders", "weights", "logs", "probe"):
         (folder / name).mkdir(parents=True)
+    # Python imports `sitecustomize` when it starts. So with this file on the PYTHONPATH, every
+    # Python process of the job loads the probe.
     loader = probe.SITECUSTOMIZE.format(folder=str(folder), keeps_weights=plan.replay is not None)
     (folder / "probe" / "sitecustomize.py").write_text(loader)
     search_path = filter(None, [str(folder / "probe"), environ.get("PYTHONPATH")])
@@ -119,15 +123,17 @@ def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:
         if time.monotonic() > written_at + WRITE_EVERY_S:
             results.write()
             written_at = time.monotonic()
+    # Let the job train on after the last failure too, and then measure its memory once more.
     job.until_steps(CALM_STEPS_MIN)
     job.record_usage()
-    # The replay is to end at the job's last weights, so one worker is told to save them.
+    # The replay goes only as far as the last saved weights. So that it covers the whole run, one
+    # worker is ordered to save its weights after each step from now on.
     job.send_order(job.worker_pid(job.nodes[0], local_rank=0), "keep")
     job.until_steps(FINAL_SAVE_STEPS)
 
 
 def _check_replay_file(plan: Plan) -> None:
-    """Refuse a file for the replay that does not work, now and not after all the failures."""
+    """Try the file of `--replay` now, so that a mistake in it does not show only at the end."""
     if plan.replay is None:
         return
     with _process_pool() as pool:
@@ -148,7 +154,8 @@ def _retrain(plan: Plan, contender: Contender, results: Results, runs: int) -> N
     with _process_pool() as pool:
         results.retrainings[contender.name] = retrain(folder, _recipe_of(plan), pool, runs=runs)
     results.write()
-    # The weights are kept only if Everstep's run has failed. For a baseline `runs` is 0.
+    # The saved weights take much disk space, so they are kept only if Everstep's run has failed.
+    # `not runs` means that this contender is a baseline.
     if results.verdicts[contender.name].is_passed or not runs:
         shutil.rmtree(folder / "weights")
 
@@ -160,7 +167,7 @@ def _recipe_of(plan: Plan) -> Recipe:
 
 @contextlib.contextmanager
 def _process_pool() -> Iterator[concurrent.futures.Executor]:
-    """Yield a pool of processes, one for each core. After Ctrl-C it begins no more work."""
+    """Yield a pool with one process for each core. Ctrl-C or an exception kills the processes."""
     cores = len(os.sched_getaffinity(0))
     context = multiprocessing.get_context("spawn")
     with concurrent.futures.ProcessPoolExecutor(cores, context) as pool:

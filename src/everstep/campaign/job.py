@@ -40,6 +40,12 @@ class _JobStep(NamedTuple):
 
 
 class Job:
+    """The running job, as the campaign sees it.
+
+    No thread watches the job. Its steps are read, and launchers that have ended are started again,
+    only while a method of the section "waiting" runs.
+    """
+
     def __init__(self, plan: Plan, contender: Contender, machines: Machines, folder: Path) -> None:
         self.plan = plan
         self.contender = contender
@@ -48,19 +54,23 @@ class Job:
         self.nodes = plan.machines[: plan.nodes]
         self.spares = plan.machines[plan.nodes :]
         self.without_power: set[str] = set()
-        # This includes the steps that were lost later.
+        # How many steps the job has made, including those that were lost later.
         self.steps_seen = 0
         self._folder = folder
-        # The last step that counted, of each node and local rank. A step does not count while its
-        # worker only follows the others to catch up.
+        # For each node and local rank, the last step to which that worker has contributed. A worker
+        # that only runs along to catch up records steps too, but those are left out here.
         self._last_step_of: dict[tuple[str, int], Step] = {}
         self._recent_steps: collections.deque[_JobStep] = collections.deque(maxlen=RECENT_STEPS)
+        # How many bytes of each worker's file of steps have been read.
         self._read_offsets: dict[Path, int] = {}
 
     # ---- acting
 
     def start(self, *nodes: str) -> None:
-        """Start these nodes afresh. With `restarts_all`, start all nodes that have power."""
+        """Kill whatever runs on these nodes, and start their launchers.
+
+        If the contender has `restarts_all`, this does so on all nodes that have power.
+        """
         if self.contender.restarts_all:
             nodes = tuple(node for node in self.nodes if node not in self.without_power)
         self.machines.kill(*nodes)
@@ -68,7 +78,11 @@ class Job:
             self.machines.start(node, self.contender.command(node, self.nodes))
 
     def cut_power(self, *nodes: str) -> None:
-        """From here on nothing leaves these nodes, not even the end of a connection."""
+        """Kill all processes of these nodes, without their peers being told.
+
+        The kernel closes the sockets of a killed process, which tells its peers at once. A machine
+        that loses power sends nothing. So the nodes are unplugged before the kill.
+        """
         for node in nodes:
             self.machines.network.unplug(node)
         self.without_power.update(nodes)
@@ -109,7 +123,7 @@ class Job:
 
     @property
     def step_s(self) -> float:
-        """The usual time of the last steps."""
+        """The median duration of the last steps, or 0 before the second step."""
         durations = [
             after.at - before.at for before, after in itertools.pairwise(self._recent_steps)
         ]
@@ -128,12 +142,13 @@ class Job:
             self._restart_ended()
 
     def pause(self, seconds: float) -> None:
+        # `until` keeps following the job, but wakes only every POLL_S. The sleep makes up the rest.
         end = time.monotonic() + seconds
         self.until(lambda: time.monotonic() > end - POLL_S, "a pause to end")
         time.sleep(max(0.0, end - time.monotonic()))
 
     def until_steps(self, count: int) -> None:
-        """Wait for so many more steps. The patience applies to each of them."""
+        """Wait for `count` more steps. Each of them may take up to `Plan.patience_s`."""
         goal = self.steps_seen + count
         while self.steps_seen < goal:
             self._until_next_step()
@@ -143,7 +158,7 @@ class Job:
         self.until(lambda: self.steps_seen > seen, "the job's next step")
 
     def until_all_train(self) -> None:
-        """Wait until each worker has contributed to a step."""
+        """Wait until each worker has contributed to a step that ends after this call began."""
         since = time.monotonic()
         workers = list(itertools.product(self.nodes, range(self.plan.nproc_per_node)))
 
@@ -173,12 +188,16 @@ class Job:
                 self.steps_seen += 1
 
     def _restart_ended(self) -> None:
-        """Start each launcher again that has ended by itself."""
+        """Start each launcher again that has ended by itself.
+
+        Raise EverstepError instead if the job has made no step yet, and Finished for exit code 0.
+        """
         for node in self.nodes:
             launcher = self.machines.programs.get(node)
             code = None if launcher is None else launcher.poll()
             if code is None:
                 continue
+            # The workers may have recorded their first steps just before the launcher ended.
             self._read_steps()
             log = self.machines.log(node)
             if self.steps_seen == 0:
@@ -187,6 +206,8 @@ class Job:
                 raise EverstepError("\n".join([heading, *lines]))
             if code == 0:
                 raise Finished
+            # With `restarts_all`, a launcher is expected to end at a failure. Any other should
+            # recover by itself, so its end counts against it.
             if not self.contender.restarts_all:
                 what = f"the launcher of {node} ended with code {code}"
                 self.record(Trouble(time.monotonic(), what))

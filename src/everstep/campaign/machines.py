@@ -1,4 +1,8 @@
-"""Machines on one computer. Each has its own address, name and temporary folder."""
+"""Emulates several machines on one computer, for `everstep campaign`.
+
+A machine is a network namespace (network.py), and its processes are those in that namespace. Each
+machine has its own address, host name and temporary folder.
+"""
 
 import contextlib
 import os
@@ -62,6 +66,7 @@ class Machines:
     def kill(self, *names: str) -> None:
         """Kill all processes of these machines, and return when they are gone."""
         programs = [self.programs.pop(name) for name in names if name in self.programs]
+        # A program that has just been started may not have entered its namespace yet.
         pids = [program.pid for program in programs if program.poll() is None]
         pids += self._processes_of(names)
         # Repeat until no process is found, since one may have forked after it was listed.

@@ -1,6 +1,7 @@
 """Hosts in network namespaces, behind a router that can lose the packets between any two of them.
 
-The router loses them in silence, as a switch or a firewall does: it sends no RST and no ICMP.
+Each host has one link, which leads to the router. The router drops packets silently, as a switch
+or a firewall does: it sends no RST and no ICMP. It does so by `blackhole` rules of `ip rule`.
 """
 
 import itertools
@@ -17,6 +18,7 @@ class Hosts:
     def __init__(self, names: Iterable[str]) -> None:
         self._prefix = f"es{os.getpid()}-{next(_instance_numbers)}"
         self._router = f"{self._prefix}-router"
+        # The host with the number N has the address 10.77.N.2, and reaches the router at 10.77.N.1.
         self._subnet_of = {name: number for number, name in enumerate(names)}
         self._made_namespaces: list[str] = []
         # An ordered set of (sender, receiver).
@@ -60,11 +62,11 @@ class Hosts:
         self.cut(names, [name for name in self._subnet_of if name not in names])
 
     def unplug(self, name: str) -> None:
-        """Nothing passes this host's cable, whatever `cut` and `heal` say, until `plug`."""
+        """Drop all packets from and to this host until `plug`. `heal` does not undo this."""
         self._blackhole_host("add", name)
 
     def plug(self, name: str) -> None:
-        """The host is back, and has forgotten its connections, as after a loss of power."""
+        """Undo `unplug`, after destroying the host's TCP connections as a loss of power would."""
         _run("ip", "netns", "exec", self._namespace(name), "ss", "--kill", "--tcp", "--numeric")
         self._blackhole_host("del", name)
 

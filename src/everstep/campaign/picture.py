@@ -25,6 +25,8 @@ Pair = tuple[float, float]
 
 @dataclasses.dataclass(frozen=True)
 class Line:
+    """One curve of a panel. Each of its `failures` is drawn as a dot on it."""
+
     points: list[Pair]
     colour: str
     width: float = 2.0
@@ -34,7 +36,8 @@ class Line:
 def picture(verdicts: dict[str, Verdict]) -> str:
     """Return the SVG. `verdicts` has each run's results by name, and Everstep's must come first."""
     everstep, *baselines = verdicts.values()
-    # Everstep's run has more failures than the baselines', and is shown for as long as theirs.
+    # The baselines, such as torchft, are put through fewer failures than Everstep. So the time axis
+    # ends with the longest baseline's run, and the rest of Everstep's run is not shown.
     end_s = max(verdict.curve[-1].at_s for verdict in baselines or [everstep])
     losses: list[Line] = []
     progress: list[Line] = []
@@ -77,7 +80,11 @@ def _validation_lines(retraining: Retraining) -> list[Line]:
 
 
 def _smoothed(curve: list[Point]) -> list[Pair]:
-    """Return the mean loss of the last steps. When the job goes back, so does this mean."""
+    """Return pairs of the time in minutes and the mean loss of the last steps.
+
+    "Last" goes by step number, not by time. If the job falls back from step 500 to step 400, the
+    mean covers the steps up to 400 again. So the curve shows the setback at once.
+    """
     by_step: dict[int, float] = {}
     points = []
     for point in curve:
@@ -115,6 +122,7 @@ def _legend(colours: dict[str, str]) -> list[str]:
 
 
 def _panel(title: str, unit: str, lines: list[Line]) -> list[str]:
+    """Return the SVG elements of one chart. `unit` labels its x axis."""
     finite = [(x, y) for line in lines for x, y in line.points if math.isfinite(y)]
     points = finite or [(0.0, 0.0)]
     x_ticks = _ticks(0.0, max(x for x, _ in points))
@@ -143,7 +151,7 @@ def _panel(title: str, unit: str, lines: list[Line]) -> list[str]:
             at = x_pixel(failure.at_s / 60)
             heights = [y for x, y in drawn if x <= at]
             fill = line.colour if failure.is_total else "white"
-            # The mark is at the height of the last point before the failure.
+            # The dot is at the height of the last point before the failure.
             if heights:
                 parts.append(_mark(at, heights[-1], line.colour, fill))
     return parts

@@ -1,4 +1,8 @@
-"""The options of a campaign, which puts a script through failures, and the launchers it tries."""
+"""The options of `everstep campaign`, which puts a training script through failures.
+
+The command itself tests only Everstep. bench/language_model adds torchft and torchrun, to compare
+them with it. Each system under test is a `Contender`.
+"""
 
 import dataclasses
 import sys
@@ -19,15 +23,17 @@ class Contender:
     """A launcher with its script, and the help that it gets from the campaign."""
 
     name: str
-    # This returns the command for a node, given its name and those of all nodes, oldest first.
+    # This returns the command line that starts the launcher on a node. Its arguments are the name
+    # of that node, and the names of all the job's nodes, oldest first.
     command: Callable[[str, Sequence[str]], list[str]]
     # If this is set, the launcher is put through only this many of the scheduled failures.
     failures: int | None = None
-    # This command runs on an extra machine called `head`, which never fails.
+    # A server that the job needs, such as torchft's lighthouse. This command line runs on an extra
+    # machine called `head`, which never fails.
     service: tuple[str, ...] = ()
     # Whenever one node's launcher has to be started, all are restarted, as in a Slurm job.
     restarts_all: bool = False
-    # A watchdog kills a worker that has hung for this long.
+    # If this is set, the campaign acts as a watchdog: it kills a worker that has hung this long.
     watchdog_s: float | None = None
 
 
@@ -39,13 +45,16 @@ class Plan:
     results: Path = Path("campaign-results")
     failures: int = 20
     seed: int = 0
+    # The kinds of failure to draw from. If this is empty, all that are possible are used.
     kinds: tuple[str, ...] = ()
     nodes: int = 3
     nproc_per_node: int = 1
     run_options: tuple[str, ...] = ("--replica-groups", "auto")
+    # These two say where the script saves its checkpoints, and after how many steps. They only
+    # inform the campaign, and are not passed on to the script.
     checkpoints: Path | None = None
     save_every: int = 100
-    # A file with the same training in plain PyTorch.
+    # A file with the same training in plain PyTorch. With it the judge repeats the job's steps.
     replay: Path | None = None
     # How long the job may take to recover.
     patience_s: float = 400.0
@@ -103,7 +112,7 @@ class Plan:
         def command(_node: str, nodes: Sequence[str]) -> list[str]:
             run = [sys.executable, "-m", "everstep.cli", "run", *self.run_options]
             size = ["--nnodes", str(self.nodes), "--nproc-per-node", str(self.nproc_per_node)]
-            # With only the first name, a new machine could not find a job whose first node is gone.
+            # The endpoint names all nodes, so that the job can be found when its first one is gone.
             rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"{','.join(nodes)}:{PORT}"]
             return [*run, *size, *rendezvous, *self.script]
 

@@ -1,11 +1,17 @@
 """Writes down each step of a worker, and makes the worker hang, raise or lag when it is told to.
 
-A `sitecustomize` module loads it into every Python process of the job, so the script needs no
-change. It follows the first torch optimizer that makes a step, and takes the loss from
-`backward()`.
+This *probe* is the part of `everstep campaign` that runs inside the job. A `sitecustomize` module
+loads it into every Python process, so the script needs no change. It *follows* the first torch
+optimizer that makes a step: it records a digest of the weights before and after each step of that
+optimizer, and ignores all other optimizers. It takes the loss from `backward()`.
 
 The campaign gives a worker an order by writing the file `orders/PID` in the run's folder. Its
-text is "hang", "raise", "lag SECONDS", or "keep", which has the weights saved after each step.
+text is one of these:
+
+    hang           never return from the next `backward()`
+    raise          raise an exception in the next `backward()`
+    lag SECONDS    sleep in each `backward()`, for as long as the file exists
+    keep           save the weights after each step, if the campaign has `--replay`
 """
 
 import contextlib
@@ -57,7 +63,10 @@ def note_batch(indices: Iterable[Any], dataset_size: int) -> None:
 
 
 class Vote(NamedTuple):
-    """What a worker knows of the step that it is about to make."""
+    """How the job has decided on a step. A worker learns this before its optimizer steps.
+
+    The defaults describe a job without votes: one group, whose every step commits.
+    """
 
     # The step's number, or None if the probe was not told it.
     number: int | None = None
@@ -69,12 +78,13 @@ class Vote(NamedTuple):
 
 
 def note_vote(vote: Vote) -> None:
-    """Tell a campaign how a step was decided. A script with Everstep's Manager need not."""
+    """Tell a campaign how a step was decided. With Everstep's Manager, the probe calls this."""
     if _probe is not None:
         _probe.note_vote(vote)
 
 
 def install(folder: str, *, keeps_weights: bool) -> None:
+    """Make this process's probe. It hooks into torch and Everstep when they are imported."""
     global _probe
     _probe = Probe(Path(folder), keeps_weights)
     sys.meta_path.insert(0, _AfterImport("torch", _probe.watch_torch))
@@ -91,13 +101,14 @@ class Probe:
         # The weights before and after the latest optimizer step.
         self._digest_before = ""
         self._digest_after = ""
-        # What is known of the step at hand.
+        # What is known so far of the current step.
         self._samples: list[int] = []
         self._has_run_backward = False
         self._loss: Any = None
         self._vote = Vote()
 
     def watch_torch(self, torch: Any) -> None:
+        """Hook into `backward()`, and into the step of every optimizer."""
         from torch.optim import optimizer
 
         backward = torch.autograd.backward
@@ -115,6 +126,7 @@ class Probe:
         optimizer.register_optimizer_step_post_hook(lambda it, *_: self._after_step(it))
 
     def watch_votes(self, engine: Any) -> None:
+        """Wrap Everstep's `Engine.decide`, which holds the vote on a step, to learn its outcome."""
         decide = engine.Engine.decide
 
         @functools.wraps(decide)
@@ -165,12 +177,14 @@ class Probe:
             loss=None if self._loss is None else float(self._loss),
             samples=self._samples,
             counts=self._vote.counts,
+            # WORLD_SIZE is the number of workers in one group.
             contributors=self._vote.groups * int(os.environ.get("WORLD_SIZE", "1")),
             number=self._vote.number,
             part=int(os.environ.get("RANK", "0")) if is_sharded else 0,
         )
         self._write(step)
-        # Where the step has no number, its digest lets all workers choose the same steps.
+        # All workers should save at the same steps. If the step's number is unknown, the digest
+        # stands in for it: it is equal on all workers, and on average picks steps equally often.
         number = step.number or int(step.after, 16)
         is_due = number % SAVE_WEIGHTS_EVERY == 0 or self._read_order() == "keep"
         if is_due and self._keeps_weights and step.counts and not is_sharded:
@@ -193,6 +207,8 @@ class Probe:
         unfinished = file.with_suffix(".unfinished")
         if file.exists():
             return
+        # The mode "x" fails if another worker is writing this file. The rename comes last, so the
+        # optimizer's state is complete whenever `file` exists.
         with contextlib.suppress(FileExistsError), unfinished.open("xb") as stream:
             with file.with_suffix(snapshots.STATE_SUFFIX).open("wb") as state_stream:
                 snapshots.write(state_stream, snapshots.state_of(optimizer))
@@ -211,6 +227,7 @@ class Probe:
         return self._folder / "orders" / str(os.getpid())
 
     def _obey_order(self) -> None:
+        # Deleting the order's file tells the campaign that the worker has obeyed.
         match self._read_order().split():
             case ["hang"]:
                 self._order_file.unlink()
@@ -227,7 +244,11 @@ class Probe:
 
 
 def _digest(parameters: "list[torch.Tensor]") -> str:
-    """Return a digest that any flipped bit changes. It sums each tensor's bits on its device."""
+    """Return a digest of the weights. It changes if any single bit flips.
+
+    Each tensor's bytes are read as integers and summed on the tensor's own device. Only the sums
+    are hashed, so the weights need not be copied from a GPU.
+    """
     import torch
 
     integer_by_size = {1: torch.int8, 2: torch.int16, 4: torch.int32}
@@ -241,7 +262,7 @@ def _digest(parameters: "list[torch.Tensor]") -> str:
 
 
 class _AfterImport(importlib.abc.MetaPathFinder):
-    """Calls a function with a module, as soon as that is imported. It imports nothing itself."""
+    """Calls `function(module)` as soon as other code has imported the module `name`."""
 
     def __init__(self, name: str, function: Callable[[Any], None]) -> None:
         self._name = name

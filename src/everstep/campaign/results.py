@@ -14,18 +14,22 @@ class Results:
     def __init__(self, plan: Plan) -> None:
         # The keys are the names of the launchers under test, with Everstep first. A `Retraining`
         # holds the results of replaying a run and of training without failures, for comparison.
+        # It is empty until those are done.
         self.retrainings: dict[str, Retraining] = {}
         self.verdicts: dict[str, Verdict] = {}
         self._plan = plan
 
     def folder_of(self, name: str) -> Path:
-        """Return the folder for a launcher's run, which is judged from now on."""
+        """Return the folder for a launcher's run, and add the run to those that `write` judges."""
         self.retrainings.setdefault(name, Retraining())
         # The folder is named after the first word, such as "torchft" for "torchft 0.2.0".
         return self._plan.results.resolve() / name.split()[0].lower()
 
     def write(self) -> str:
-        """Write the three files, and return the tables. Before the first step there are none."""
+        """Judge each run, write results.json, .md and .svg, and return the text of results.md.
+
+        If no run has made a step yet, write nothing and return "".
+        """
         for name, retraining in self.retrainings.items():
             self.verdicts[name] = judge(self.folder_of(name), retraining)
         # A run that has not made a step yet has an empty curve, and is left out.

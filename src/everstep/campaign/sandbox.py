@@ -13,8 +13,9 @@ from collections.abc import Mapping
 
 from everstep.errors import ConfigError
 
-# The process within the namespaces has this variable.
+# This environment variable is set only within the namespaces.
 MARK = "IN_EVERSTEP_SANDBOX"
+# The programs that a campaign needs, each with the package that provides it.
 PROGRAMS = {
     "ip": "iproute2",
     "ss": "iproute2",
@@ -24,7 +25,9 @@ PROGRAMS = {
     "mount": "mount",
     "hostname": "hostname",
 }
-# `ip netns` keeps its files in /run. The shell stays as process 1, and collects the orphans.
+# This shell script is process 1 within the namespaces. It mounts an empty /run, where `ip netns`
+# keeps its files, and runs its arguments as a command. The final `exit` keeps the shell from
+# replacing itself with that command: it has to stay, and reap orphaned processes.
 _FIRST_PROCESS = 'mount -t tmpfs campaign /run && ip link set lo up && "$@"; exit $?'
 
 
@@ -45,7 +48,11 @@ def why_not(environ: Mapping[str, str]) -> str:
 
 
 def enter(environ: Mapping[str, str]) -> None:
-    """Run this program again within the namespaces, and exit as it does. There, just return."""
+    """Make sure that the code after this call runs within the namespaces.
+
+    Outside of them, this starts the whole program again within them, waits for it, and exits with
+    its code. That inner process comes to this call too, and there it returns at once.
+    """
     if MARK in environ:
         return
     if reason := why_not(environ):
@@ -60,6 +67,8 @@ def enter(environ: Mapping[str, str]) -> None:
 def _sandboxed(command: list[str]) -> list[str]:
     as_root = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
     namespaces = ["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    # `--pdeathsig` kills `unshare` when this process dies, and `--kill-child` then kills process 1
+    # of the namespaces. With that, the kernel kills all other processes in them.
     unshare = ["setpriv", "--pdeathsig", "KILL", "unshare", *as_root, *namespaces]
     # The second "sh" becomes the shell's $0, so that `command` becomes its "$@".
     return [*unshare, "sh", "-c", _FIRST_PROCESS, "sh", *command]

@@ -4,6 +4,7 @@ import dataclasses
 import random
 from collections.abc import Sequence
 
+# This maps each kind of failure to the words by which the log and the tables describe it.
 KINDS = {
     "process": "a killed process",
     "node": "a node without power",
@@ -18,8 +19,8 @@ KINDS = {
 }
 # These kinds need to know where the script keeps its checkpoints.
 CHECKPOINT_KINDS = ("storage", "damage")
-# The range of the number of steps between two failures. In a process's first ten steps, a hang may
-# be detected only after minutes. So all workers make more than ten steps before the next failure.
+# After the job has recovered from a failure, it makes this many steps before the next one. They
+# must be more than ten: in a process's first ten steps, a hang may be detected only after minutes.
 CALM_STEPS_MIN = 12
 CALM_STEPS_MAX = 20
 OUTAGE_MIN_S = 3.0
@@ -31,22 +32,24 @@ class Planned:
     """One failure. Its time is given in steps, so that it means the same on a slow machine."""
 
     kind: str
-    # It comes this many steps after all workers have begun to train together. The fraction is the
-    # moment within a step.
+    # The failure comes this many steps after all workers have begun to train together. With 12.5,
+    # it comes after 12 steps and half the time of a step.
     after_steps: float
-    # The victim's place among the living nodes, from the oldest on, and among that node's workers.
+    # The victim. `node` is an index into the job's nodes at that time, where 0 is the oldest.
+    # `local_rank` picks one of that node's workers.
     node: int
     local_rank: int
-    # How long a node or the network is away.
+    # How long a node is without power or cut off, or how much longer the disk stays broken.
     outage_s: float
     # Only the kind "storage" uses this. If it is False, the disk is full instead.
     disk_is_read_only: bool
 
 
 def draw(seed: int, count: int, kinds: Sequence[str], nodes: int, ranks: int) -> list[Planned]:
-    """Return `count` failures. A shorter schedule is the beginning of a longer one.
+    """Return `count` failures. With the same seed, a smaller `count` gives the first of them.
 
-    The kinds come in shuffled rounds, so that even a short campaign has them all.
+    Every kind comes once, in random order, before any comes again. So even a short campaign has
+    them all.
     """
     rng = random.Random(seed)
     planned: list[Planned] = []

@@ -1,7 +1,7 @@
 """The disk that the job's checkpoints go to, and what can happen to it.
 
-It is a file system in memory, which covers the script's folder within the campaign's sandbox. So no
-real disk is filled, and what the folder really holds is neither read nor damaged.
+It is a tmpfs, mounted over the script's checkpoint folder within the campaign's sandbox. So no real
+disk is filled, and what the folder really holds is neither read nor damaged.
 """
 
 import contextlib
@@ -43,14 +43,18 @@ class Storage:
         return self._remount(f"size={max(1, shutil.disk_usage(self._folder).used)}")
 
     def refuse_writes(self) -> bool:
-        """Turn read-only, as a disk does after an error. Return False while a file is written."""
+        """Make the disk read-only. This fails and returns False if a file is open for writing."""
         return self._remount("ro")
 
     def repair(self) -> bool:
         return self._remount(f"rw,{USUAL_SIZE}")
 
     def large_files(self) -> dict[Path, FileStatus]:
-        """Return the files that have more than half the size of the largest one."""
+        """Return the files that have more than half the size of the largest one.
+
+        The campaign does not know the format of the script's checkpoints. It takes the large files
+        for those with the weights, and ignores small ones such as an index.
+        """
         found = {}
         # The job deletes old checkpoints meanwhile. `os.walk` passes over a folder that has gone.
         for folder, _, names in os.walk(self._folder):
@@ -62,7 +66,11 @@ class Storage:
         return {file: status for file, status in found.items() if status.size > largest / 2}
 
     def count_saves(self, *, since: float = 0.0) -> int:
-        """Count the checkpoints, whole or not. Each is a large file, or a folder that has some."""
+        """Count the checkpoints written after `since`, including those that are incomplete.
+
+        A large file at the top of the disk is one checkpoint. So is a subfolder with large files,
+        however many they are.
+        """
         files = [file for file, status in self.large_files().items() if status.written_at > since]
         return len({file if file.parent == self._folder else file.parent for file in files})
 
@@ -76,8 +84,8 @@ class Storage:
             return
         newest = max(files, key=lambda file: files[file].written_at)
         with newest.open("r+b") as stream:
-            # A checkpoint with Adam's state has the weights in its first third. Aim at the middle
-            # of that third.
+            # The damage should hit the weights. With Adam's two moments behind them, they fill the
+            # first third of the file. The middle of that third is at one sixth.
             offset = stream.seek(files[newest].size // 6)
             block = stream.read(DAMAGED_BYTES)
             stream.seek(offset)

@@ -15,10 +15,11 @@ from everstep.campaign.judge.records import Failure, Trouble
 from everstep.campaign.schedule import Planned
 from everstep.campaign.storage import Storage
 
-# A slow worker lags by the time of LAG_STEPS usual steps, and does so for SLOW_STEPS steps.
+# A slow worker sleeps in each step for LAG_STEPS times the usual duration of a step. It stays slow
+# for SLOW_STEPS steps.
 LAG_STEPS = 2
 SLOW_STEPS = 4
-# A job is expected to have saved twice after this many intervals between saves.
+# Within this many times `--save-every` steps, a job is expected to save at least twice.
 SAVE_INTERVALS_MAX = 10
 # A checkpoint counts as complete when its files have not changed for this many steps.
 QUIET_STEPS = 2
@@ -28,7 +29,8 @@ class Strikes:
     def __init__(self, job: Job, storage: Storage) -> None:
         self._job = job
         self._storage = storage
-        # Files that were written up to this time may be damaged or incomplete.
+        # A checkpoint written up to this time may have been damaged or cut short by an earlier
+        # failure of the disk. This is a file's modification time, not a monotonic one.
         self._suspect_until = 0.0
 
     def strike(self, planned: Planned) -> Failure:
@@ -41,6 +43,7 @@ class Strikes:
             self._method_of(planned.kind)(planned, node)
             job.until_all_train()
 
+        # A failure is *total* if all nodes lose power, so that no copy of the weights survives.
         is_total = planned.kind in ("damage", "everything")
         hits_one_node = not is_total and planned.kind != "storage"
         victim = node if hits_one_node else ""
@@ -49,18 +52,21 @@ class Strikes:
         try:
             self._wait_or_restart(fail_and_await_recovery, f"after {planned.kind}")
         finally:
-            # Without its record, the judge would blame an interrupted failure on the one before.
+            # Record the failure even if the campaign ends here, for example by Ctrl-C. Otherwise
+            # the judge would count its cost towards the previous failure.
             failure = Failure(planned.kind, victim, at, time.monotonic(), is_total, has_checkpoint)
             job.record(failure)
         return failure
 
     def _should_have_checkpoint(self) -> bool:
+        """Return whether the judge may demand that the job resumes from a checkpoint."""
         plan = self._job.plan
         if plan.checkpoints is None:
             return False
-        # Of two checkpoints, one at least is complete.
+        # The newest checkpoint may be half written. If there are two, the older one is complete.
         if self._storage.count_saves() >= 2:
             return True
+        # The disk shows fewer, but after this many steps the job ought to have saved.
         return self._job.steps_seen > SAVE_INTERVALS_MAX * plan.save_every
 
     def _wait_or_restart(self, wait: Callable[[], None], when: str) -> None:
@@ -83,13 +89,17 @@ class Strikes:
         job.until_steps(count=int(more_steps))
         if planned.kind == "damage":
             self._wait_for_checkpoints()
-        # The job may have lost a worker by itself, and the victim has to be alive.
+        # A worker may have died meanwhile without our doing, and the victim has to be alive.
         job.until_all_train()
         job.record_usage()
         job.pause(fraction_of_step * job.step_s)
 
     def _wait_for_checkpoints(self) -> None:
-        """Wait until the newest checkpoint is complete, and there is an intact one before it."""
+        """Wait until the newest checkpoint is complete, and there is an intact one before it.
+
+        The newest is about to be damaged, and the job needs the other one to fall back on. If the
+        job does not save twice in the expected time, this returns anyway.
+        """
         job = self._job
         last_step = job.steps_seen + SAVE_INTERVALS_MAX * job.plan.save_every
         while job.steps_seen < last_step:
@@ -124,7 +134,7 @@ class Strikes:
     def _hang(self, planned: Planned, node: str) -> None:
         pid = self._job.worker_pid(node, planned.local_rank)
         self._until_obeyed(pid, "hang")
-        # The contender is the launcher under test. For some, the campaign acts as the watchdog.
+        # Some launchers under test do not end a hung worker, so the campaign does it for them.
         if self._job.contender.watchdog_s is not None:
             self._job.pause(self._job.contender.watchdog_s)
             _kill(pid)
@@ -149,7 +159,7 @@ class Strikes:
         self._job.restore_power()
 
     def _replace_node(self, planned: Planned, node: str) -> None:
-        """The node never returns. A machine with another name and address takes its place."""
+        """Cut the node's power for good, and start a machine with another name and address."""
         job = self._job
         job.cut_power(node)
         job.pause(planned.outage_s)
@@ -168,20 +178,20 @@ class Strikes:
     # ---- checkpoints
 
     def _break_storage(self, planned: Planned, _node: str) -> None:
-        """The disk is full, or refuses to write, for so long that a save meets it."""
+        """Make the disk full or read-only, for so long that the job tries to save meanwhile."""
         job = self._job
         storage = self._storage
         break_disk = storage.refuse_writes if planned.disk_is_read_only else storage.fill
         # `break_disk` returns False if a write gets in its way, and `until` then calls it again.
         job.until(break_disk, "a moment when no checkpoint is being written")
         job.until_steps(count=job.plan.save_every + QUIET_STEPS)
-        # A save may be tried again for some seconds.
+        # The job may retry a failed save, so the disk stays broken for some more seconds.
         job.pause(planned.outage_s)
         job.until(storage.repair, "the disk to be repaired")
         self._suspect_until = storage.last_written()
 
     def _damage_checkpoint(self, _planned: Planned, _node: str) -> None:
-        """Only a job that reads a checkpoint can notice damage, so all nodes lose power too."""
+        """Damage the newest checkpoint, and cut all power so that the job has to read it."""
         self._job.cut_power(*self._job.nodes)
         self._storage.damage()
         self._suspect_until = self._storage.last_written()

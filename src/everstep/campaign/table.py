@@ -39,11 +39,15 @@ def tables(verdicts: dict[str, Verdict]) -> str:
 
 
 def _side_by_side(verdicts: dict[str, Verdict]) -> str:
-    """Compare the contenders on the failures that all of them have met."""
+    """Compare the contenders on the failures that all of them have met.
+
+    All follow the same schedule, but some stop earlier. So those are the first `count` failures.
+    """
     count = min(len(verdict.costs) for verdict in verdicts.values())
     columns = []
     for verdict in verdicts.values():
         costs = verdict.costs[:count]
+        # A total failure takes all nodes down at once. A partial one leaves some node alive.
         of_all_nodes = [cost for cost in costs if cost.is_total]
         partial = [cost for cost in costs if not cost.is_total]
         broken = [it.claim for it in verdict.findings if it.holds is False]

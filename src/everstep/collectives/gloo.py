@@ -1,12 +1,15 @@
 """The reconfigurable process group over Gloo, for tensors on the CPU.
 
-Each quorum has a Gloo group of its own. rebuilt.py describes how it is built and how it ends.
+Each quorum has a Gloo group of its own. rebuilt.py describes how it is built, and the stages in
+which it ends: condemn, cut, drain and take down.
 
-Gloo's own abort does nothing, so we abort a group by severing its sockets with `shutdown()`. torch
-does not expose them, so we have to find them. Each group listens on a port of its own, and the
-members exchange these ports through the store. Every connection of the group was either accepted at
-our port or leads to a peer's port. So the group's sockets are known exactly, whatever else the
-process opens.
+Gloo's own abort does nothing. So we abort a group by *severing* its sockets: we call `shutdown()`
+on them, which wakes the threads that wait on them.
+
+torch does not expose those sockets, so we have to find them. Each group listens on a port of its
+own, and the members exchange these ports through the store. Every connection of the group was
+either accepted at our port or leads to a peer's port. So the group's sockets are known exactly,
+whatever else the process opens.
 """
 
 import contextlib
@@ -47,18 +50,22 @@ from everstep.errors import ConfigError, PeerLost
 # The interval at which a wait in C++ returns to Python. Only in Python can a signal handler run, or
 # a stuck operation be noticed.
 WAIT_SLICE = timedelta(milliseconds=20)
-# A severed operation either ends within milliseconds, or sleeps until its own timeout. After this
-# time it is given up: it keeps its tensor, and the member goes on without it.
+# When its sockets are severed, an operation usually fails within milliseconds. If it has not after
+# this time, it is *stuck*, and will sleep until its own timeout (see GlooWork). It is then *given
+# up*: it keeps its tensor, and the member goes on without waiting for it.
 GIVE_UP_AFTER_S = 0.05
 # How long `take_down` waits for the group's operations. Training does not wait for it meanwhile.
 TAKE_DOWN_TIMEOUT_S = 1.0
-# How long a severed connection stays open, since peers keep sending until they learn of the abort.
+# How long a severed connection stays open. Peers keep sending until they learn of the abort. A
+# closed connection would answer them with a reset, which can leave their send stuck.
 LINGER_S = 0.1
-# A member that has its result may leave while what it sent is still on its way to the others. So a
-# closed connection counts as a loss only after this time.
+# The next two say how long `check_connections` tolerates a dead connection before it aborts.
+#
+# In the first case, Gloo has closed our end. That need not be a failure: a peer that has its result
+# may leave while our operation is still finishing. So the operation gets this long to end.
 CLOSED_GRACE_S = 0.1
-# When a peer has ended a connection, Gloo reads the remaining data and then closes our end. If
-# our end is still open after this time, Gloo will never close it.
+# In the second case, the peer has closed its end and ours is still open. Usually Gloo reads the
+# remaining data and then closes ours. If it has not done so after this time, it never will.
 GONE_GRACE_S = 0.5
 HELPER_NAME = "everstep-gloo"
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
@@ -69,8 +76,9 @@ class _Introduction(msgspec.Struct, frozen=True, array_like=True):
 
     # Gloo listens at this `host:port`.
     address: str
-    # The value that Gloo has set in its store for the other ranks.
+    # What Gloo itself publishes, so that the other ranks can connect to this one.
     gloo: bytes
+    # Where this member accepts the connections for votes (wires.py).
     votes: VotePort
     # The payload that this member passed to `configure`.
     said: bytes
@@ -96,10 +104,11 @@ class GlooWork:
 
     def __init__(self, group: "GlooGroup", work: torch_private.TorchWork) -> None:
         self._group = group
+        # This becomes None once the operation is known to have ended.
         self._work: torch_private.TorchWork | None = work
-        # The exception is made anew each time. A stored one would keep its traceback, whose frames
-        # keep this object and the whole training step (the loss and its graph) alive until the
-        # garbage collector finds the cycle.
+        # If the operation has failed, this makes the exception for `wait`. The exception itself is
+        # not stored. Its traceback would keep this object and the whole training step (the loss and
+        # its graph) alive, until the garbage collector finds the cycle.
         self._make_error: Callable[[], BaseException] | None = None
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
@@ -133,16 +142,18 @@ class GlooWork:
 
         After False, Gloo's thread may still write to the tensor, and the outcome is not yet known.
         """
+        # torch's `wait` raises both when the operation has failed and when `timeout` has passed.
         if _error_of(work, timeout) is not None:
             if not work.is_completed():
                 self._group.check_connections()
                 return False
-            # Our wait may have timed out just before the operation ended. A second wait tells
-            # whether the operation itself has failed.
+            # The operation has ended. But it may have succeeded just after our wait timed out. A
+            # second wait returns at once, and raises only if the operation itself has failed.
             error = _error_of(work, WAIT_SLICE)
             if error is not None:
                 # Record the error in the group now, since `wait` may never be called again.
                 self._group.record_error(error)
+                # Calling `record_error` again records nothing new, and returns a fresh exception.
                 self._make_error = partial(self._group.record_error, error)
         # torch's Work holds on to the tensor, and to the group's sockets.
         self._work = None
@@ -162,13 +173,13 @@ def _error_of(work: torch_private.TorchWork, timeout: timedelta) -> str | None:
     return None
 
 
-# These groups cannot be freed yet. Freeing a group joins its threads, and one of those sleeps until
-# its operation times out.
+# The groups that were taken down with stuck operations, each with those operations. Freeing a group
+# joins its threads, and would block until the operations time out. So it is *parked* here instead.
 _parked: list[tuple[torch_private.TorchGloo, list[torch_private.TorchWork]]] = []
 
 
 def free_parked() -> None:
-    """Free the groups whose last operation has timed out meanwhile."""
+    """Free each parked group whose stuck operations have all ended by now."""
     for parked in tuple(_parked):
         gloo, works = parked
         if all(work.is_completed() for work in works):
@@ -231,7 +242,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self._gloo: torch_private.TorchGloo | None = None
         self._device: object = None
 
-        # The build fills these in. A peer's address is the one at which it listens.
+        # The build fills these in. `_rank_by_address` has the addresses at which the peers listen.
         self._listen_socket: OpenSocket | None = None
         self._listen_address: Address | None = None
         self._rank_by_address: dict[Address, int] = {}
@@ -239,12 +250,14 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # This list is complete once the group is built.
         self._connections: list[OpenSocket] = []
 
-        # Times are on the monotonic clock.
+        # When `check_connections` first saw a dead connection. Times are on the monotonic clock.
         self._first_seen_closed_at: float | None = None
+        # Several threads may call `cut` at once. It sets the fields below under this lock.
         self._cut_lock = threading.Lock()
         self._first_cut_at: float | None = None
         self._has_woken_build = False
-        # These duplicates keep the severed connections open until `_linger_timer` closes them.
+        # A `dup()` of each severed socket. It keeps the connection open even if Gloo closes its own
+        # descriptor. `_linger_timer` closes the duplicates after LINGER_S.
         self._duplicates: list[socket.socket] = []
         self._linger_timer: threading.Timer | None = None
 
@@ -284,8 +297,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
         """Sever the sockets of a condemned group.
 
         A group that is being built opens more sockets, so repeat this until `build_ended` is set.
-        The connections of an idle group close at once. Otherwise they stay open for LINGER_S, so
-        that the peers learn of the abort before their sends fail.
+
+        The severed connections stay open for LINGER_S, so that the peers learn of the abort before
+        their sends fail. `is_idle` says that no operation is pending, and skips that delay.
         """
         with self._cut_lock:
             self._first_cut_at = self._first_cut_at or time.monotonic()
@@ -324,6 +338,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         Operations call this while they wait. Gloo itself fails only the operations that wait on
         the closed connection, and not always even those (see GlooWork).
         """
+        # A group without wires has one member, and so no connections.
         if self.is_condemned or self.wires is None:
             return
         if not all(map(is_open, self._connections)):
@@ -383,6 +398,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         That takes up to 20 ms without the GIL, and longer while an operation is stuck.
         """
         self.condemn()
+        # If there is a timer, the group has been cut already.
         if self._linger_timer is None:
             self.cut(is_idle=not self._pending)
         # Wait for the operations with the base class's `drain`, because `self.drain` would stop
@@ -396,12 +412,14 @@ class GlooGroup(QuorumGroup[GlooWork]):
         running = (pending.running_work() for pending in tuple(self._pending))
         stuck = [work for work in running if work is not None]
         if self._gloo is not None and stuck:
-            # Gloo's device thread would poll the severed connections without a pause.
+            # Freeing the group would block, so park it. A severed socket is always readable, so
+            # Gloo's thread would use a whole core meanwhile unless it stops polling the sockets.
             stop_polling(connection for connection in self._connections if is_open(connection))
             torch_private.leak_group(self._gloo)
             _parked.append((self._gloo, stuck))
         # Break the reference cycle with the operations. It would keep sockets and a thread alive.
         self._pending.clear()
+        # Dropping these references frees torch's objects, unless the group was parked above.
         self._device = None
         self._gloo = None
         if self.wires is not None:
@@ -424,11 +442,13 @@ class GlooGroup(QuorumGroup[GlooWork]):
             self._gloo = Alone()
             return
         host = self._bind_host or route_to(host_and_port(me.store))
+        # The group's connections will be among the sockets that are opened from here on.
         before = open_sockets()
         self._connect_to_store()
         self._listen(host)
         self._raise_if_condemned()
         assert self.wires is not None
+        # This calls `_exchange_introductions`, and then blocks until all members are connected.
         gloo = torch_private.connect_gloo(
             me, self._threads, self._device, self._exchange_introductions
         )
@@ -437,9 +457,12 @@ class GlooGroup(QuorumGroup[GlooWork]):
         )
         close_on_exec(self._connections)
         self.wires.connect(self._vote_ports)
+        # This comes last, because it makes `is_usable` true.
         self._gloo = gloo
 
     def _listen(self, host: str) -> None:
+        """Make Gloo's device, which listens on a free port, and find out its socket and port."""
+
         def is_listener(ends: Ends) -> bool:
             return ends.is_listening and ends.local[0] == host
 

@@ -61,8 +61,8 @@ def stop_polling(sockets: Iterable[OpenSocket]) -> None:
 def watched_by_gloo() -> list[OpenSocket]:
     """Return the listeners and connections of every Gloo group in this process, ours or not.
 
-    Gloo registers a socket for _GLOO_EVENTS, with a pointer as the user data (loop.cc). libuv and
-    Python use the descriptor as the user data.
+    Gloo's entries in an epoll are recognised by two signs. They wait for exactly _GLOO_EVENTS. And
+    their user data is a pointer (Gloo's loop.cc), where libuv and Python store the descriptor.
     """
     return [
         entry.opened

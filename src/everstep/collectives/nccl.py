@@ -4,21 +4,11 @@ NCCL waits in kernels on the GPU, and `ncclCommAbort` is the only way to end the
 take some hundreds of milliseconds, so a helper thread makes it. The aborted kernels leave garbage
 in their output. So a result counts only if its operation had ended before the abort.
 
-torch's handling of errors is made for jobs that end with their first failure:
+By default, torch ends the whole process when a peer has died. `check_nccl` explains how that is
+prevented.
 
-- Its watchdog thread ends the process when a peer has died. With TORCH_NCCL_ASYNC_ERROR_HANDLING=0
-  it only writes that to the log.
-- A second thread, the monitor, ends the process when the watchdog is stuck.
-  TORCH_NCCL_ENABLE_MONITORING=0 turns that off.
-- Some debugging variables silently make the watchdog fatal again, so they cause a ConfigError.
-
-torch reads these variables from the environment when it builds a group. `config.manager_settings`
-sets the first two for the groups that are built here. If the script has made an NCCL group earlier,
-that group's monitor would end the process too. So `everstep run` turns the monitor off in the
-environment of its workers.
-
-A group here is a communicator, not a replica group. rebuilt.py describes how it is built and how it
-ends.
+A group here is a communicator, not a replica group. rebuilt.py describes how it is built, and the
+stages in which it ends: condemn, cut, drain and take down.
 
 This has run on emulated GPUs only (docs/gpu.md).
 """
@@ -52,8 +42,9 @@ from everstep.settings.torch_version import release_of, warn_of_untried_nccl
 
 HELPER_NAME = "everstep-nccl"
 ABORT_TIMEOUT_S = 10.0
-# An operation that torch reports as completed ends on the GPU microseconds later, or never. If the
-# GPU has not finished it after this time, NCCL has met an error.
+# torch reports an operation as completed in two cases. If it has succeeded, the GPU confirms its
+# end microseconds later. If NCCL has met an error, the kernel goes on waiting. So if the GPU has
+# not confirmed the end after this time, there was an error.
 ERROR_AFTER_S = 1.0
 # The pauses between polls of the GPU. We poll because an abort could not interrupt a wait that
 # blocks in CUDA.
@@ -61,6 +52,7 @@ _FIRST_PAUSES_S = (30e-6,) * 20 + (100e-6,) * 50
 _LONGEST_PAUSE_S = 500e-6
 _ERROR_CHARS_MAX = 500
 _TRUE_VALUES = ("1", "true", "t", "y", "yes")
+# With any of these values, torch would end the process or hang when a peer dies (see `check_nccl`).
 _REFUSED_VALUES = {
     "TORCH_NCCL_DESYNC_DEBUG": _TRUE_VALUES,
     "TORCH_NCCL_BLOCKING_WAIT": _TRUE_VALUES,
@@ -124,7 +116,8 @@ class NcclProcessGroup(RebuiltProcessGroup):
     def torch_group(self) -> object:
         """torch's own group of the current quorum.
 
-        Operations issued on it directly are not tracked, so nothing marks them invalid on an abort.
+        Operations issued on it directly are not tracked. After an abort their output may be
+        garbage, and nothing tells the caller so.
         """
         assert isinstance(self._current, NcclGroup), "an operation before the first configure"
         return self._current.torch_group
@@ -168,6 +161,7 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
 
     @property
     def membership(self) -> Membership | None:
+        # `cuda` is configured last, so both groups have been built for its quorum.
         return self._cuda.membership
 
     def close(self) -> None:
@@ -176,7 +170,19 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
 
 
 def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
-    """Raise ConfigError with a remedy, unless NCCL works here and survives a peer's death."""
+    """Raise ConfigError with a remedy, unless NCCL works here and survives a peer's death.
+
+    torch's handling of errors is made for jobs that end with their first failure:
+
+    - Its *watchdog* thread ends the process when a peer has died. With
+      TORCH_NCCL_ASYNC_ERROR_HANDLING=0 it only writes that to the log.
+    - A second thread, the *monitor*, ends the process when the watchdog is stuck.
+      TORCH_NCCL_ENABLE_MONITORING=0 turns that off.
+
+    torch reads both variables when it builds a group. `manager_settings` in settings/config.py sets
+    them for the groups that are built here. But some debugging variables silently make the watchdog
+    end the process after all, so this function refuses them.
+    """
     if not torch.distributed.is_nccl_available():
         raise ConfigError(
             f"nccl was asked for, and this torch ({torch.__version__}) was built without it: "
@@ -197,7 +203,9 @@ def _warn_of_monitor(environ: Mapping[str, str]) -> None:
     """Warn if the script has made an NCCL group whose monitor is on.
 
     Up to torch 2.14, an error in any NCCL group triggers the monitor thread of the first NCCL group
-    that the process created.
+    that the process created. So the monitor of the script's own group would end the process after
+    an error in one of ours. `everstep run` prevents that: it turns the monitor off in the
+    environment of its workers.
     """
     is_on = environ.get("TORCH_NCCL_ENABLE_MONITORING", "1").lower() in _TRUE_VALUES
     has_group = (
@@ -223,8 +231,8 @@ def check_environment(environ: Mapping[str, str]) -> None:
 def _check_tensor(tensor: Tensor, device: torch.device) -> None:
     """Raise ConfigError for what NCCL cannot reduce.
 
-    torch's own errors would be mistaken for the loss of a peer. For a tensor on another GPU some
-    releases build a second communicator, and wait for it for ever.
+    This cannot be left to torch, whose errors would be mistaken for the loss of a peer. And for a
+    tensor on another GPU, some releases of torch build a second communicator, and hang in doing so.
     """
     if tensor.device != device:
         raise ConfigError(
@@ -250,8 +258,9 @@ def new_stream(device: torch.device) -> torch.cuda.Stream:
 def end_on_gpu(work: torch_private.TorchWork, stream: torch.cuda.Stream) -> Callable[[], bool]:
     """Return a function that says whether the GPU has finished `work`.
 
-    After an error, torch's `is_completed` is true too early. So the function queries a CUDA event
-    that is recorded after the work, on `stream`, which the script does not use.
+    torch's `is_completed` cannot tell: after an error it is true while the kernel still runs. So we
+    make `stream` wait for the work, and record a CUDA event behind it. The returned function
+    queries that event. The script does not use `stream`, so the wait holds up none of its work.
     """
     with torch.cuda.stream(stream):
         work.wait()  # blocks that stream, not this thread
@@ -279,8 +288,8 @@ class Gpu:
 class NcclWork:
     """An operation of an NcclGroup.
 
-    `wait` returns only when the GPU has finished it, because a vote promises that the reductions
-    have completed.
+    Its `wait`, unlike torch's, blocks the calling thread until the GPU has finished. That is
+    needed because a member's vote for a step promises that its reductions have completed.
     """
 
     def __init__(
@@ -297,6 +306,7 @@ class NcclWork:
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
         if not self.wait_until(time.monotonic() + self._group.membership.timeout_s, meanwhile):
+            # Abort the group, and then wait until the abort has ended the kernel.
             self._group.fail_with("a collective did not end in time")
             if not self.wait_until(time.monotonic() + ABORT_TIMEOUT_S):
                 self._group.give_up()
@@ -305,6 +315,8 @@ class NcclWork:
 
     def wait_until(self, deadline: float, meanwhile: Callable[[], object] = nothing) -> bool:
         """Wait, and return False if the operation has not ended by `deadline`.
+
+        Once the group is cut, the wait also ends at the group's `abort_deadline`.
 
         `meanwhile` is called repeatedly during a long wait. This raises only if `meanwhile` does.
         """
@@ -319,17 +331,24 @@ class NcclWork:
         raise AssertionError("the pauses have no end")
 
     def is_completed(self) -> bool:
+        """Return whether the GPU has finished, and it is known whether the result is valid.
+
+        This also aborts the group if NCCL has met an error (see ERROR_AFTER_S).
+        """
         group = self._group
         work = self._work
         if work is None:
             return True
-        # Read this before asking the GPU. If the abort is over already, `_is_valid` is final.
+        # Another thread may be aborting the group, so the order of the reads matters. This one
+        # comes first: if the abort is over already, `_is_valid` can no longer change.
         was_aborted = group.abort_done.is_set()
         if self._has_ended_on_gpu():
-            # Read this after asking the GPU. If it is False, the operation ended before any abort.
+            # A group is condemned before it is aborted. If it is still not condemned now, after the
+            # GPU has finished, then no abort can have spoiled the result.
             if not group.is_condemned:
                 self._is_valid = True
-            # Without a valid result, wait for the end of the abort, which may yet mark it valid.
+            # In a condemned group, the operation may still have ended before NCCL's abort began.
+            # `_abort` then marks it valid. So the result is invalid only once the abort is over.
             if self._is_valid or was_aborted:
                 self._work = None
                 group.forget(self)
@@ -342,7 +361,7 @@ class NcclWork:
         return False
 
     def mark_valid_if_ended(self) -> None:
-        """Keep a finished result. Call this just before the abort."""
+        """Mark the result as valid if the GPU has finished. Call this just before NCCL's abort."""
         if self._has_ended_on_gpu():
             self._is_valid = True
 
@@ -352,11 +371,14 @@ class NcclGroup(QuorumGroup[NcclWork]):
 
     def __init__(self, membership: Membership, gpu: Gpu) -> None:
         super().__init__(membership)
-        # Once this is set, each result is known to be valid or not.
+        # This is set when `_abort` has ended. From then on, no result becomes valid any more.
         self.abort_done = threading.Event()
         # An operation that has not ended by this time never will. `cut` sets it.
         self.abort_deadline = math.inf
         self._gpu = gpu
+        # The build sets `_nccl` early, so that `cut` can abort it while it connects. It sets
+        # `_is_connected` only when a first reduction has succeeded. `Alone` stands in for NCCL in a
+        # group of one member.
         self._nccl: torch_private.TorchNccl | Alone | None = None
         self._is_connected = False
         # The events that mark the end of operations are recorded on this stream. Each group has its
@@ -409,6 +431,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
             # A build may be waiting for the store.
             self._store_client.sever()
         self.abort_deadline = min(self.abort_deadline, time.monotonic() + ABORT_TIMEOUT_S)
+        # NCCL's abort is slow, and `cut` must not wait. So start a thread for it, unless there is
+        # nothing to abort yet, or the abort is over or under way.
         if (
             self._nccl is not None
             and not self.abort_done.is_set()
@@ -458,6 +482,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         self.clean_up_build()
         if self._nccl is not None:
             self.abort_done.wait(ABORT_TIMEOUT_S)
+            # Use the base class's `drain`, because `self.drain` raises if an operation is stuck.
             super().drain(time.monotonic() + ABORT_TIMEOUT_S)
             # Another thread drops the last reference, because freeing the group joins torch's
             # watchdog, which sleeps for a minute after an error.
@@ -510,9 +535,15 @@ class NcclGroup(QuorumGroup[NcclWork]):
         self._is_connected = True
 
     def _share_id(self, store: torch_private.Store) -> None:
-        """Bring the communicator's id from rank 0's `store` into that of every other rank."""
+        """Pass the communicator's id from rank 0 to every other rank.
+
+        NCCL needs the same id on all ranks. torch writes it to `store` on rank 0, and reads it from
+        `store` on the others. But each process has a private `store`, in its own memory. So the id
+        travels through the quorum's shared store (`_gather`).
+        """
         if self.membership.rank == 0:
-            # Rank 0 makes the id while it connects, so another thread has to pass it on.
+            # torch makes the id only within the call that connects, and that call may wait for the
+            # other ranks. So another thread has to pick the id up, and pass it on.
             sender = threading.Thread(
                 target=self._send_id, args=(store,), name=HELPER_NAME, daemon=True
             )

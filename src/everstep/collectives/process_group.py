@@ -11,6 +11,9 @@ The training thread uses it in this order:
 
 At any time, the thread that talks to the lighthouse may call `abort(up_to=quorum 1)`. Every wait on
 that quorum's group then raises StepInterrupted within milliseconds.
+
+In this file a *group* is a communicator between the quorum's members, not a replica group. gloo.py
+and nccl.py implement the interface, both on top of rebuilt.py.
 """
 
 import enum
@@ -77,9 +80,10 @@ class Work(Protocol):
         Raise StepInterrupted if the group was aborted, and PeerLost if a member is gone. An
         operation that had completed before the abort returns as usual.
 
-        Afterwards nothing writes to the tensor any more, and after an error its content is
-        undefined. There is one exception: if `is_completed` is still False after an error, the
-        operation was given up together with its tensor. Use another tensor then.
+        After an error the tensor's content is undefined. Usually nothing writes to the tensor once
+        this has returned or raised. But the backend may be unable to stop a failed operation. That
+        operation is then *given up*: this raises, `is_completed` stays False, and the backend may
+        still write to the tensor. Use another tensor then.
 
         During a long wait `meanwhile` is called every few milliseconds. It may raise to end the
         wait.
@@ -102,8 +106,11 @@ class ReconfigurableProcessGroup(ABC):
     def configure(self, membership: Membership, payload: bytes = b"") -> list[bytes]:
         """Build the group for that quorum, and block until all its members are connected.
 
-        Return what every member has passed as `payload`, by rank. By then all members have left the
-        previous group. Unless it was aborted, that group stays open until `release_previous`.
+        Return what every member has passed as `payload`, by rank.
+
+        By then no member starts another operation on the previous group, but a slower one may still
+        be receiving a result over it. So that group stays open until `release_previous`, unless it
+        was aborted.
 
         When this returns, the operations of aborted groups have ended or have been given up (see
         `Work.wait`). It raises:
@@ -149,7 +156,7 @@ class ReconfigurableProcessGroup(ABC):
 
     @property
     def wires(self) -> "Wires":
-        """The current group's TCP connections, over which members vote on whether a step commits.
+        """The TCP connections beside the current group, over which the members vote on a step.
 
         Raises StepInterrupted if they have been shut down.
         """

@@ -1,8 +1,10 @@
 """The base classes of the Gloo and NCCL process groups, which are rebuilt for each quorum.
 
 In this file a *group* is a communicator between the quorum's members, not a replica group.
-A `QuorumGroup` is one backend's group for one quorum. `RebuiltProcessGroup` builds such groups on
-helper threads, makes the latest one current, and frees the groups that have failed or are released.
+A `QuorumGroup` is one backend's group for one quorum. A `RebuiltProcessGroup` outlives the quorums.
+It builds a QuorumGroup for each, sends operations to the newest, and frees those that have failed
+or are released. A build may block within torch. So it runs on a helper thread, and `configure` can
+stop waiting for it.
 
 A group ends in up to four stages:
 
@@ -39,12 +41,14 @@ from everstep.net import fork_guard
 # overloaded.
 DRAIN_TIMEOUT_S = 10.0
 CLOSE_TIMEOUT_S = 10.0
-# A condemned build is cut again and again for at most this long, with this pause between cuts.
+# A group that is condemned during its build may still open sockets, so it is cut repeatedly. That
+# goes on for at most this long, with this pause between the cuts.
 CUT_BUILD_TIMEOUT_S = 0.05
 _CUT_INTERVAL_S = 0.001
 # If a build overruns its own timeout by this much, the thread that waits for it condemns it.
 BUILD_GRACE_S = 15.0
-# Once this many operations are pending (nobody has waited for them), completed ones are dropped.
+# A group remembers each operation until somebody has waited for it, which may never happen. So when
+# it remembers this many, it forgets those that have completed.
 PENDING_MAX = 256
 
 _log = logging.getLogger(__name__)
@@ -75,6 +79,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
         self.wires: Wires | None = None
         # This is set whether or not the build has succeeded.
         self.build_ended = threading.Event()
+        # `configure` waits for this one, so that an abort wakes it even while the build blocks.
         self.build_ended_or_condemned = threading.Event()
         self.is_condemned = False
         # The error that has made the group unusable, if any.
@@ -107,7 +112,11 @@ class QuorumGroup(ABC, Generic[WorkT]):
         return failure
 
     def condemn(self, failure: StepInterrupted | None = None) -> None:
-        """Start no more operations, and stop a build at its next stage. `cut` does the rest."""
+        """Refuse new operations, and make a build stop at its next check of `is_condemned`.
+
+        Operations that are under way go on until `cut`. The group keeps its first failure, so
+        `failure` is ignored if there is one already.
+        """
         if not self.is_condemned:
             if self._failure is None:
                 self._failure = failure or StepInterrupted(
@@ -126,8 +135,9 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def drain(self, deadline: float) -> bool:
         """Wait until no operation of an aborted group can touch its tensor.
 
-        Return False if some are still running at `deadline`. They are then abandoned together with
-        their tensors. A backend that cannot abandon them raises LocalProtocolError instead.
+        Return False if some are still running at `deadline`. Those are given up: nobody waits for
+        them any more, and their tensors must not be used again. NCCL cannot give an operation up,
+        and raises LocalProtocolError instead.
         """
         return all(work.wait_until(deadline) for work in tuple(self._pending))
 
@@ -137,7 +147,10 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     @abstractmethod
     def fds(self) -> list[int]:
-        """List the descriptors that a forked child must release, without taking a lock."""
+        """List the descriptors that a forked child must release.
+
+        This runs in the child, so it must take no lock: a thread of the parent may have held it.
+        """
 
     @abstractmethod
     def leak_in_child(self) -> None:
@@ -212,19 +225,21 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         """`new_group` creates a group without connecting it. `helper_name` names the threads."""
         self._new_group = new_group
         self._helper_name = helper_name
-        # This guards the fields below. It is held only for an instant, as `abort` must never wait.
+        # This guards the next six fields. It is held only briefly, as `abort` must never wait.
         self._lock = threading.Lock()
+        # The highest ids that were passed to `abort`, and that `configure` has begun to build.
         self._aborted_up_to: QuorumId | None = None
         self._newest_quorum_id: QuorumId | None = None
         self._is_closed = False
         self._building: QuorumGroup[Any] | None = None
         self._current: QuorumGroup[Any] | None = None
-        # Earlier groups stay open until `release_previous`, which is called when every member has
-        # used the current one.
+        # Earlier groups stay open, since a slower member may still be receiving a result over one.
+        # `release_previous` closes them when every member has used the current group.
         self._previous: list[QuorumGroup[Any]] = []
-        # Only the thread that configures the group uses these.
+        # The lock does not guard the remaining fields. Only the thread that configures uses them.
         self._helpers: list[threading.Thread] = []
-        # The fork guard releases the groups' sockets in a forked child.
+        # A forked child, such as a DataLoader worker, would keep the groups' sockets open after
+        # this process has died. A fork guard releases them in the child. This removes that guard.
         self._remove_fork_guard: Callable[[], None] | None = None
         self._pid = os.getpid()
 
@@ -252,9 +267,12 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             raise
         finally:
             aborted = self._make_current(group)
+        # `aborted` has the earlier groups that were aborted. Wait for their operations here, since
+        # the caller may reuse their tensors next. Freeing the groups can go on in the background.
         if aborted:
             _drain(aborted)
             self._start_helper(lambda: _take_down(aborted))
+        # The new group has not become current if its build has failed or was aborted.
         if self._current is not group:
             raise group.failure()
         _log.debug(
@@ -275,7 +293,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             for group in affected:
                 group.condemn()
         for group in affected:
-            # A group that is being built is cut by the thread that waits for it.
+            # A group that is still being built is cut by `_await_build` instead.
             if group.build_ended.is_set():
                 group.cut()
 
@@ -312,7 +330,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         return None if self._current is None else self._current.membership
 
     def close(self) -> None:
-        # A forked child does not have the group's threads, and would wait for them for ever.
+        # A forked child does not have the group's threads, so a wait for them would never end.
         if os.getpid() != self._pid:
             return
         with self._lock:
@@ -375,8 +393,8 @@ def _await_build(group: QuorumGroup[Any]) -> None:
     The build of a condemned group may still open sockets. So the group is cut repeatedly, until the
     build ends or CUT_BUILD_TIMEOUT_S has passed.
     """
-    # The build's own timeout should expire first, since it gives a better message. This longer
-    # timeout covers the calls in the build that cannot be given one.
+    # The build has a timeout of its own, which gives a better message and so should expire first.
+    # But some calls in the build take no timeout. This longer one is for those.
     if not group.build_ended_or_condemned.wait(group.membership.timeout_s + BUILD_GRACE_S):
         group.condemn(PeerLost(f"quorum {group.membership.quorum_id} was not built in time"))
     deadline = time.monotonic() + CUT_BUILD_TIMEOUT_S

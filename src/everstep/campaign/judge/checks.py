@@ -1,7 +1,8 @@
 """The rules that judge a campaign. Each function checks one claim, and says what it has found.
 
 A History (history.py) has the job's committed steps. Its `heads` are those that were the newest at
-their time, including lost ones. A replay trains on the job's batches again, without failures.
+their time, including lost ones. A *replay* trains on the job's batches again, in plain PyTorch. An
+*undisturbed* run does the same training without failures, with the samples in another order.
 """
 
 import collections
@@ -12,15 +13,18 @@ from .costs import Cost, steps_lost
 from .history import History
 from .records import Records, Usage
 
-# A replay may be this far from the job, as a share of the weights' movement since the last
-# comparison. Rounding stays far below it, and one wrong batch among 300 is above it.
+# A replay's *error* is the distance between its weights and the job's, divided by how far the
+# weights have moved since the last comparison. Rounding stays far below this limit, and one wrong
+# batch among 300 is above it.
 REPLAY_ERROR_MAX = 0.005
 # The samples of a failed worker come later, so the ends of two epochs may overlap by some steps.
 OVERLAP_STEPS = 3
 # The validation loss may always differ from the undisturbed runs' by this share.
 LOSS_MARGIN = 0.02
-# A process may hold this many times what the largest of its role held when it was first seen. The
-# roles within a job change: one worker saves the checkpoints, and one launcher leads the others.
+# A worker may use GROWTH_MAX times the memory and descriptors that the largest worker had at its
+# first measurement, and DESCRIPTORS_SLACK descriptors more. The same holds for launchers. A process
+# is not compared with itself, because it may take over a duty later and rightly grow: one worker
+# saves the checkpoints, and one launcher leads the others.
 GROWTH_MAX = 1.5
 DESCRIPTORS_SLACK = 16
 FAULTS_SHOWN = 3
@@ -56,7 +60,8 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
     faults = []
     for number, (failure, cost) in enumerate(zip(records.failures, costs, strict=False), start=1):
         name = f"failure {number} ({failure.kind})"
-        # `cost.step` is the job's step when the failure began.
+        # `cost.step` is the job's step when the failure began. A failure is *total* if it has taken
+        # all nodes down. Only then may the job lose steps, and only back to a checkpoint.
         has_lost_all_steps = cost.steps_lost >= cost.step
         if cost.steps_lost and not failure.is_total:
             faults.append(f"{name} has lost {cost.steps_lost} steps")
@@ -106,11 +111,12 @@ def samples_once(batches: list[list[list[int]]], dataset_size: int) -> Finding:
     repeated = set()
     skipped: set[int] = set()
     for position, sample in enumerate(stream):
-        # At `overlap` samples after an epoch's end, each sample must have come once per epoch.
+        # Suppose the dataset has 50 samples, and `overlap` is 3. Then every sample must have come
+        # once before position 53, twice before position 103, and so on.
         epochs, offset = divmod(position - overlap, dataset_size)
         if offset == 0:
             skipped.update(it for it in range(dataset_size) if counts[it] < epochs)
-        # A sample may come again at most `overlap` samples before its next epoch begins.
+        # And a sample may come for the second time from position 47 on, for the third from 97 on.
         next_epoch_start = counts[sample] * dataset_size
         if position + overlap < next_epoch_start:
             repeated.add(sample)
@@ -138,8 +144,9 @@ def replays(errors: dict[int, float]) -> Finding:
 def learns(losses: list[float], undisturbed: list[list[float]]) -> Finding:
     """Compare the last validation loss with those of the undisturbed runs.
 
-    Even a fourth undisturbed run would lie outside the range of three in half of all cases. So the
-    range is widened on both sides by its own width.
+    The job's loss cannot be required to lie between those of the three undisturbed runs: even a
+    fourth such run would miss that range half of the time. So the range is widened on both sides by
+    its own width, or by LOSS_MARGIN of the loss if that is more.
     """
     if not losses or not undisturbed:
         return Finding(LEARNS, None, _NEEDS_REPLAY)

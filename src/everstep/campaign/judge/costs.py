@@ -1,8 +1,9 @@
 """Works out what each failure has cost, in steps and in time.
 
-A failure's *window* lasts until the next one begins. The time that it has cost is the window's
-length, less the time in which an undisturbed job would have done the work that the window has kept.
-The speed of that job is taken from the steps around the failure, since a machine's speed drifts.
+A failure's *window* lasts from that failure until the next one. Suppose a window lasts 20 s, and
+the job gets 45 batches further in it. Three undisturbed workers that take 1 s for a step would need
+15 s for those batches. So the failure has cost 5 s. The time of an undisturbed step is measured
+around each failure, since a machine's speed drifts.
 
 A `Commit` is one step of the job. `history.heads` lists, in order of time, each commit that was
 once the job's newest. That includes those which a fall back to a checkpoint has undone.
@@ -20,19 +21,23 @@ from .records import Failure, Records
 
 @dataclasses.dataclass(frozen=True)
 class Cost:
+    """What one failure has cost."""
+
     kind: str
     node: str
     # No copy of the weights has survived the failure, so the job may fall back to a checkpoint.
     is_total: bool
-    # The job's step when the failure began, and the seconds since its first step.
+    # When the failure began: the job's step, and the seconds since the job's first step.
     step: int
     at_s: float
     window_s: float
     # Committed steps that had to be made again, from a checkpoint.
     steps_lost: int
-    # Steps that a node without a failure computed, and then threw away.
+    # Steps that a worker on another node than the victim computed, and then threw away. This is the
+    # count of the worker that has the most.
     steps_aborted: int
-    # The longest time until the job came beyond the highest step that it had reached.
+    # The longest time without a new highest step. If the job falls back from step 50 to step 40,
+    # the pause lasts from step 50 until step 51.
     pause_s: float
     # The time until all workers trained together again.
     whole_s: float
@@ -40,7 +45,7 @@ class Cost:
 
 
 def usual_step_s(heads: list[Commit], failures: list[Failure]) -> float:
-    """Return the median time of those of these steps that lie outside the failures, or else 0."""
+    """Return the median duration of the steps that no failure overlaps, or 0 if there are none."""
 
     def overlaps_failure(start: float, end: float) -> bool:
         return any(failure.at < end and start < failure.whole_at for failure in failures)
@@ -54,6 +59,7 @@ def usual_step_s(heads: list[Commit], failures: list[Failure]) -> float:
 
 
 def usual_contributors(history: History) -> int:
+    """Return how many workers contribute to a step when none is missing."""
     return max((commit.contributors for commit in history.heads), default=1)
 
 
@@ -63,6 +69,7 @@ def costs_of(history: History, records: Records) -> list[Cost]:
     workers = usual_contributors(history)
     times = [-math.inf, *(failure.at for failure in failures), math.inf]
     costs = []
+    # `previous_at` is when the previous failure began, and `end` is when the next one begins.
     for previous_at, failure, end in zip(times, failures, times[2:], strict=False):
         # A window runs from commit to commit, so that the windows add up to the whole run. It
         # begins with the last commit before the failure, if there is one.
@@ -101,7 +108,7 @@ def costs_of(history: History, records: Records) -> list[Cost]:
 
 
 def steps_lost(heads: list[Commit]) -> int:
-    """Return how many steps were undone. Without a loss, each commit's number is one higher."""
+    """Return how many steps were undone. If step 4 follows step 5, those are two: 4 and 5."""
     pairs = itertools.pairwise(heads)
     return sum(max(0, before.number + 1 - after.number) for before, after in pairs)
 

@@ -9,7 +9,8 @@ the weights which they began with. So the commits form a tree:
                \\
                 5           it has diverged: its workers had other weights than the rest
 
-No step's number is taken on trust, so this works for any script and any launcher.
+The tree rests on the digests, so this works for any script and any launcher. The script's own step
+numbers are used only where the digests cannot tell a commit's parent.
 """
 
 import bisect
@@ -28,11 +29,13 @@ class Commit:
     children: list["Commit"] = dataclasses.field(default_factory=list)
     # The commit's depth in the tree. In contrast, `Step.number` is the script's own count.
     number: int = 1
-    # The batches of all workers that the weights have learned from, including this step's.
+    # How many batches the weights have learned from: one for each contributor to this commit and
+    # to each of its ancestors.
     total_batches: int = 0
-    # All its workers have just started, or have gone back to older weights.
+    # True if none of its workers has simply trained on from its own last step. Each has just
+    # started, or has gone back to older weights, as after loading a checkpoint.
     is_resumed: bool = False
-    # It has resumed from weights that no commit has made.
+    # True if it has resumed from weights that no commit has made, such as damaged ones.
     has_unknown_origin: bool = False
 
     @property
@@ -59,8 +62,10 @@ class Commit:
 
 @dataclasses.dataclass
 class History:
-    # Each commit that was the job's newest at its time. This includes those that were lost later.
+    # A *head* is a commit that was the job's newest at its time, even if it was lost later. They
+    # are in the order of time. In the picture above, their numbers are 1, 2, 3, 4, 3, 4, 5, 6.
     heads: list[Commit]
+    # All other commits. Their workers had other weights than the rest of the job.
     diverged: list[Commit]
 
     @property
@@ -94,12 +99,15 @@ def _group_into_commits(steps: list[Step]) -> tuple[list[Commit], dict[int, Step
         if process in last_of_process:
             previous[id(step)] = last_of_process[process]
         last_of_process[process] = step
-        # A step does not count while its worker only follows the others, to catch up with them.
+        # A worker that only runs along to catch up has no part in the commit.
         if not step.counts:
             continue
         commit = newest_by_weights.get(step.after)
         is_first_of_process = id(step) not in previous
-        # A job that has gone back may come to the very same weights again. That is a new commit.
+        # Suppose the job falls back from step 4 to step 2, and trains deterministically. Its new
+        # step 3 then has the digest of the old one, but must become a new commit. There are two
+        # signs of that. Either a new process arrives at a commit that is not the newest, or the
+        # commit already has a step of this node and local rank.
         is_repetition = commit is not None and (
             (is_first_of_process and commit is not commits[-1]) or _has_same_worker(commit, step)
         )
@@ -115,13 +123,13 @@ def _has_same_worker(commit: Commit, step: Step) -> bool:
 
 
 def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
-    """Find each commit's parent."""
+    """Find each commit's parent, and fill in the fields that depend on it."""
     commit_by_weights: dict[str, Commit] = {}
     # Some scripts change the weights between two steps, for example to clip them.
     edits_weights = False
     for index, commit in enumerate(commits):
         first = commit.steps[0]
-        # What this commit's workers did last.
+        # The step that each of this commit's workers made before it, and the commits of those.
         previous_steps = [previous[id(step)] for step in commit.steps if id(step) in previous]
         previous_commits = [commit_by_weights[step.after] for step in previous_steps if step.counts]
         # This is also true if there is no previous step, because all workers have just started.
@@ -129,17 +137,21 @@ def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
         if first.before in commit_by_weights:
             commit.parent = commit_by_weights[first.before]
         elif previous_commits:
-            # No commit has made the starting weights, so they were changed between two steps. If
-            # that holds for all contributors, assume that the script itself changes them.
+            # No commit has made the starting weights, but some workers were training already. So
+            # the weights were changed after their last commit, and that commit is the parent.
             commit.parent = previous_commits[0]
             commit.is_resumed = False
+            # If all contributors were training already, assume that the script made the change.
             edits_weights |= len(previous_commits) == commit.contributors
         elif index > 0 and first.number is not None:
-            # The starting weights are unknown, and no worker has a previous commit. Fall back on
-            # the script's step numbers, and take the newest commit with a lower one.
+            # The workers are new, and start from weights that no commit has made. Perhaps they have
+            # loaded a damaged checkpoint. Only the script's step numbers can place this commit: if
+            # the script calls it step 41, its parent is the newest commit with a lower number.
             older = commits[index - 1].ancestry()
             lower_numbered = (it for it in older if (it.steps[0].number or 0) < first.number)
             commit.parent = next(lower_numbered, None)
+            # Unknown weights are no fault if the job has begun again at its first step, or if the
+            # script is known to change its weights between steps.
             commit.has_unknown_origin = commit.parent is not None and not edits_weights
 
         commit.total_batches = commit.contributors
@@ -154,18 +166,21 @@ def _is_new_head(head: Commit | None, commit: Commit) -> bool:
     """Return whether the job goes on with this commit. Otherwise the commit has diverged."""
     if head is None:
         return True
+    # These are the commits that workers have made by simply training on from the head.
     continuations = [child for child in head.children if not child.is_resumed]
     # If the workers have diverged, the job goes on with the commit that most of them have made.
     if continuations:
         return commit is max(continuations, key=lambda child: len(child.steps))
+    # Nobody has trained on from the head. So the job goes on with the next commit that resumes.
     return commit.is_resumed
 
 
 def batches_of(line: list[Commit], records: Records) -> list[list[list[int]]]:
-    """Return the batches that each of these commits has trained on.
+    """Return for each of these commits its batches, each of which is a list of sample indices.
 
     A worker may die after its gradients have reached the others. Its batch then counts, although it
-    has written down no step. The last batch that it drew for these weights is taken as its batch.
+    has written down no step. Its samples are then taken from the last Batch that it recorded before
+    the commit, while it had the weights that the commit began with.
     """
     drawn_by_weights: dict[str, list[Batch]] = {}
     for batch in records.batches:

@@ -1,4 +1,8 @@
-"""The user's training in plain PyTorch. docs/campaign.md shows such a file."""
+"""Loads the file of `everstep campaign --replay`, which has the user's training in plain PyTorch.
+
+The file defines a class `Plain`, with `step(batches)`, `validate()` and the attribute `optimizer`.
+docs/campaign.md shows an example.
+"""
 
 import dataclasses
 import runpy
@@ -24,7 +28,7 @@ class Recipe:
         return runpy.run_path(str(self.file))["Plain"](list(self.arguments))
 
     def try_out(self) -> None:
-        """Use all that the judge will use, and raise whatever that raises."""
+        """Use each part of `Plain` that the judge needs, so that a mistake in it raises now."""
         plain = self.make()
         plain.step([[0, 1]])
         float(plain.validate())

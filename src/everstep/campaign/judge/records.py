@@ -4,7 +4,8 @@
     events.jsonl           what the campaign did and saw
     weights/DIGEST         the weights after some steps, and the optimizer's state (snapshots.py)
 
-All times are seconds on the monotonic clock, which the machines share.
+A *digest* is a short hash of a worker's weights. All times are seconds on the monotonic clock,
+which the emulated machines share.
 """
 
 import dataclasses
@@ -13,14 +14,17 @@ from pathlib import Path
 import msgspec
 
 
-# If a worker dies after its gradients have reached the others, its batch counts but has no Step.
 class Batch(msgspec.Struct, tag=True):
-    """A worker is about to train on these samples. It may die, and the batch may still count."""
+    """A worker is about to train on these samples.
+
+    A Step lists its samples too. But suppose a worker dies after its gradients have reached the
+    others. Then its batch counts although it writes no Step, and only this record has the samples.
+    """
 
     at: float
     node: str
     pid: int
-    # The digest of the weights after this worker's last step.
+    # The digest of the weights after this worker's last step, or "" before its first one.
     weights: str
     # All samples that the worker has drawn for this step so far.
     samples: list[int]
@@ -34,18 +38,18 @@ class Step(msgspec.Struct, tag=True):
     node: str
     pid: int
     local_rank: int
-    # The digests of the weights.
+    # The digests of the weights before and after the step.
     before: str
     after: str
     loss: float | None = None
     samples: list[int] = []
-    # False while the worker only follows the others, to catch up with them.
+    # False if the worker has contributed nothing, for example while it runs along to catch up.
     counts: bool = True
     # How many workers have contributed gradients, as far as this one knows.
     contributors: int = 0
     # The script's own number of this step, if it is known.
     number: int | None = None
-    # The part of a sharded model that the worker holds.
+    # The part of a sharded model that the worker holds, which is its rank, or else 0.
     part: int = 0
 
 
@@ -61,11 +65,13 @@ class Failure(msgspec.Struct, tag=True):
     """One failure, from its beginning until all workers trained together again."""
 
     kind: str
+    # The victim. This is "" for a failure of the disk or of all nodes.
     node: str
     at: float
     # When all workers trained together again.
     whole_at: float
-    # The job may fall back to a checkpoint, since no copy of the weights has survived.
+    # True if all nodes have failed. No copy of the weights has survived then, so the job is allowed
+    # to fall back to a checkpoint.
     is_total: bool = False
     # The job has had time to write a checkpoint to fall back on.
     has_checkpoint: bool = False
@@ -76,7 +82,7 @@ class Usage(msgspec.Struct, tag=True):
 
     node: str
     pid: int
-    role: str
+    role: str  # "worker" or "launcher"
     megabytes: float
     descriptors: int
 

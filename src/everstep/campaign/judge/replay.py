@@ -1,10 +1,7 @@
 """Trains in plain PyTorch: once on the batches that a job has committed, and then undisturbed.
 
-Two runs whose sums are rounded differently drift apart, and after thousands of steps no limit could
-tell that from a mistake. So the replay compares its weights with the job's wherever these were
-saved, and goes on from the job's. It takes over the optimizer's state there too: where a training
-amplifies rounding errors, the momentum would carry them from one comparison to the next, and they
-would grow without bound. It keeps its own schedule throughout.
+The *replay* trains on the job's own batches, and should arrive at the job's weights. An
+*undisturbed* run takes the samples in another order, and should arrive at a similar loss.
 
 A Recipe is the user's file with a class `Plain`, which makes the training steps in plain PyTorch.
 """
@@ -26,9 +23,10 @@ def replay(
 ) -> tuple[dict[int, float], list[float]]:
     """Train on the job's `batches`: for each step a list of batches, each a list of sample indices.
 
-    `weight_files` maps the numbers of some steps to files with the job's weights after them.
+    `weight_files` maps the numbers of some steps to files with the job's weights after them. The
+    `validation_steps` must be among those steps.
 
-    Return the error at each of those steps, and the validation loss of the job's weights at the
+    Return the error at each step with a file, and the validation loss of the job's weights at the
     `validation_steps`. An error is the distance from the job's weights, divided by how far the
     weights have moved since the last comparison.
     """
@@ -49,7 +47,13 @@ def replay(
             )
         moved = torch.dist(replayed, last_compared)
         errors[number] = float(torch.dist(replayed, recorded) / moved)
+        # The replay and the job round their sums differently, so they drift apart. After thousands
+        # of steps, no limit could tell that drift from a mistake. So the replay goes on from the
+        # job's weights after each comparison.
         _load_flat(parameters, recorded)
+        # It takes the job's optimizer state too. Otherwise the momentum would carry rounding errors
+        # past the comparison, and in a training that amplifies them they would grow without bound.
+        # The replay keeps its own learning-rate schedule throughout.
         _load_state(plain.optimizer, weight_files[number].with_suffix(snapshots.STATE_SUFFIX))
         last_compared = recorded
         if number in validation_steps:
@@ -67,9 +71,10 @@ def undisturbed(
     """Train without failures, and return the validation loss at the `validation_steps`.
 
     `seed` fixes the order of the samples. `sizes` has the sizes of the job's batches in each step.
-    A step of the job may have fewer samples while a group is missing. If this run made every step
-    at full size, it would have either fewer steps or more samples than the job, and that alone
-    moves the loss further than the order of the samples does.
+
+    This run copies those sizes, because the job's steps may have fewer samples while a group is
+    missing. With full steps throughout, this run would have either fewer steps or more samples than
+    the job. That alone would change the loss more than the order of the samples does.
     """
     plain = recipe.make()
     order = _shuffled(dataset_size, seed)
@@ -84,7 +89,8 @@ def undisturbed(
 def _load_state(optimizer: torch.optim.Optimizer, file: Path) -> None:
     tensors = snapshots.state_of(optimizer)
     recorded = snapshots.read(file)
-    # If the sizes differ, Plain has another kind of optimizer, which the weights will show.
+    # If the sizes differ, Plain has another kind of optimizer than the job. The state is skipped
+    # then, and the comparison of the weights reveals the mistake.
     if tensors and len(recorded) == sum(tensor.numel() for tensor in tensors):
         _load_flat(tensors, recorded)
 

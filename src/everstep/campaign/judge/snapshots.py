@@ -1,4 +1,6 @@
-"""The files in which a worker keeps its weights and its optimizer's state, for the replay.
+"""The files in which a worker saves its weights and its optimizer's state during a campaign.
+
+replay.py repeats the job's steps in plain PyTorch, and compares its own weights with these files.
 
 Each holds the values of its tensors as float32, one after another. The optimizer's state is in a
 second file, whose name is that of the weights with STATE_SUFFIX.
@@ -18,7 +20,7 @@ def parameters_of(optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
 
 
 def state_of(optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
-    """Return what the optimizer keeps for each single weight, such as Adam's two moments."""
+    """Return the state tensors that have their parameter's shape, such as Adam's two moments."""
     import torch
 
     return [

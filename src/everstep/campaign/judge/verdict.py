@@ -24,12 +24,13 @@ FIRST_SEED = 1000
 
 @dataclasses.dataclass
 class Retraining:
-    """What the replay and the undisturbed runs have come to."""
+    """The results of the replay and of the undisturbed runs. It is empty until they have run."""
 
     # By step: the distance between the replay's weights and the job's, divided by how far the
     # weights have moved since the last comparison.
     errors: dict[int, float] = dataclasses.field(default_factory=dict)
-    # The validation loss after each of these steps, of the job and of each other run.
+    # The validation loss is measured after each of `steps`. `losses` has the job's values, and
+    # `undisturbed` has one such list for each undisturbed run.
     steps: list[int] = dataclasses.field(default_factory=list)
     losses: list[float] = dataclasses.field(default_factory=list)
     undisturbed: list[list[float]] = dataclasses.field(default_factory=list)
@@ -41,7 +42,7 @@ class Point:
 
     at_s: float
     step: int
-    # The batches trained on so far, divided by the usual number of workers in a step.
+    # The progress in steps of full size. A step to which two of three workers contribute adds 2/3.
     full_steps: float
     loss: float | None
 
@@ -70,8 +71,8 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
     history = parts[0]
     costs = costs_of(history, records)
     dataset_size = records.batches[0].dataset_size if records.batches else 0
-    # The batches of a sharded model are not checked, since the history is that of the first part,
-    # whose workers do not see all samples.
+    # The samples of a sharded model are not checked. `history` has only the workers that hold
+    # part 0, and so lacks the batches of all other workers.
     is_sharded = len(parts) > 1
     batches = [] if is_sharded else batches_of(history.main_line, records)
     findings = [
@@ -105,10 +106,12 @@ def retrain(
 
     records = read(folder)
     commits = history_of([step for step in records.steps if step.part == 0]).main_line
+    # The workers have saved their weights after some of the steps, in files named by the digest.
     files = {commit.number: folder / "weights" / commit.weights for commit in commits}
     weight_files = {number: file for number, file in files.items() if file.exists()}
     if not weight_files or not records.batches:
         return Retraining()
+    # After the last saved weights there is nothing to compare with, so the replay ends there.
     batches = batches_of(commits, records)[: max(weight_files)]
     validation_steps = _spread_out(sorted(weight_files)) if runs else []
     sizes = [[len(batch) for batch in of_step] for of_step in batches]
