@@ -112,7 +112,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     """A member's id and its addresses."""
 
     id: MemberId
-    # The `host:port` of the store that the member can host for a quorum's collectives.
+    # The `host:port` of this member's *store*, a small server at which the members of a quorum can
+    # meet to build their process group (collectives/store.py).
     store: str = ""
     # The URL of the server from which joiners fetch its state.
     recovery: str = ""
@@ -124,7 +125,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
     """The replica groups that train together.
 
-    A member's position is its replica_rank. `store` is the address at which the members meet.
+    A member's index in `members` is its *rank* in the quorum. `store` is the address at which the
+    members meet to build their process group.
     """
 
     id: QuorumId
@@ -180,7 +182,8 @@ class Action(enum.IntEnum):
 class LineageEntry(msgspec.Struct, frozen=True, array_like=True):
     """One committed step.
 
-    The entry is fixed at the vote, so every way to commit the step appends the same one.
+    The entry is fixed when the members vote. So a member appends the same entry whether it sees the
+    vote end, or learns of the commit later from a failure round.
     """
 
     step: int
@@ -189,7 +192,7 @@ class LineageEntry(msgspec.Struct, frozen=True, array_like=True):
     quorum_id: QuorumId
     # The number of members of that quorum that contributed samples.
     contributors: int
-    # A digest of the contributors, of their sample ids, and of how each result came about.
+    # A digest of the contributors, of their sample ids, and of the quorum that reduced each unit.
     samples: bytes = b""
 
 
@@ -228,8 +231,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
     member: MemberId
     quorum_id: QuorumId | None
-    # The member is frozen by a failure round, or between two quorums. It cannot continue without
-    # the lighthouse.
+    # The member cannot train now: it waits for the decision of a failure round, one of its
+    # collectives has failed, or it has not finished entering its quorum.
     is_unsettled: bool
     lineage: Lineage | None
     attempt: int
@@ -237,10 +240,10 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     vote: bool | None
     # The member appends this entry to its lineage if the step that it has voted on commits.
     tag: LineageEntry | None
-    # While the member is VOTING, this is the proposal that its vote carried.
+    # A vote also says which proposal the member is ready to adopt. This is set only while VOTING.
     voted_for: QuorumId | None = None
-    # The member has dropped the state that it held in its last quorum. This is also set if it only
-    # *ran along* there, following the steps while it fetched the state (member/partial.py).
+    # The member reports no state, but may have voted in its last quorum. Either it has dropped its
+    # state since, or it ran along there as a partial member (member/partial.py).
     has_dropped: bool = False
     # The newest quorum that the member has heard of: its own, or one that was proposed.
     newest: QuorumId | None = None
@@ -256,10 +259,10 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     def never_had_state(self) -> bool:
         """Whether the member has never held the state while it was in its current quorum.
 
-        If so, the quorum has committed no step, since a commit needs every member's vote. A member
-        that has run along has voted, so this is false for it.
+        Such a member has never voted there. A commit needs every member's vote, so this proves that
+        the quorum has committed no step. A partial member votes without holding the state, so the
+        proof would be wrong for it. It sets `has_dropped`, which makes this property False.
         """
-        # A member that has run along has no lineage either, but `has_dropped` is set for it.
         return self.lineage is None and not self.has_dropped
 
     @property
@@ -315,7 +318,8 @@ def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
 def in_rank_order(members: Iterable[Member]) -> tuple[Member, ...]:
     """Sort members as a quorum has them: by the natural order of replica_id, then incarnation.
 
-    Members that have rejoined after a failure come last, with the oldest incarnation first.
+    Members that have rejoined after a failure come last, with the oldest incarnation first. That
+    keeps them from becoming the first group, which logs and saves (lighthouse/ending.py).
     """
 
     def sort_key(member: Member) -> tuple[object, ...]:

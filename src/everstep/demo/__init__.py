@@ -38,7 +38,8 @@ TEXT_BYTES = 2 << 20
 KILLED_GROUP = "2"
 # This group prints the loss and the result.
 REPORTING_GROUP = "0"
-# The kill comes this late so that a spare interpreter has had time to import torch for the restart.
+# The agent keeps a spare interpreter for a fast restart. The kill comes this late so that the spare
+# has had time to import torch.
 STEPS_BEFORE_KILL = 120
 # The number of steps that the demo runs after the killed group is back.
 STEPS_TOGETHER = 40
@@ -46,6 +47,7 @@ PRINT_EVERY_STEPS = 20
 NEXT_STEPS_HINT = """
 Now your own script, unchanged (`everstep help run` says more):
   everstep run --nproc-per-node 2 train.py"""
+# When this process began to run the script. In the killed group, that is the end of its restart.
 STARTED_AT = time.monotonic()
 
 
@@ -174,9 +176,10 @@ class Scenario:
                 f"group {self.group} commits step {step} {pause_ms:.0f} ms after the kill"
             )
             return
+        # There are more participants than before, so the killed group is back.
         self.last_step = step + STEPS_TOGETHER
         if participants_before == 0:
-            # This is the first step of this process, so it belongs to the group that was killed.
+            # This process has committed no earlier step, so it is the killed group's new process.
             back_s = self._seconds_since_kill(time.monotonic())
             self.measured.restart_s = self._seconds_since_kill(STARTED_AT)
             self.measured.rejoin_s = back_s - self.measured.restart_s
@@ -219,8 +222,8 @@ def train(manager: es.Manager, scenario: Scenario) -> dict[str, object]:
     training = Training(manager)
     losses: list[float] = []
     for result, loss in training.steps():
-        # A returning group counts only once it contributes. Until then it may be left behind in a
-        # step, which the others commit all the same.
+        # After its restart, the killed group first runs along, and may be left out again if it is
+        # slow. The others commit those steps without it, so here they are neither done nor lost.
         has_contributed = bool(losses)
         if result.ran_along or (result.is_left_out and not has_contributed):
             continue

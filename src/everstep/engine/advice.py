@@ -9,8 +9,9 @@ from everstep.engine.stepper import StepResult
 if TYPE_CHECKING:
     from everstep.engine.engine import Engine
 
-# The reasons with which the engine votes no if the script has reduced something without a `step()`:
-# SKIPPED if it has reduced gradients, and BETWEEN_STEPS if only tensors of its own.
+# A script may reduce something, and then go on without calling `step()`. The engine ends such a
+# step by voting no. It gives the reason SKIPPED if the script has reduced gradients, and
+# BETWEEN_STEPS if the script has only reduced tensors of its own, such as a loss for its log.
 SKIPPED = "this step was skipped: a GradScaler found infinities, or step() was never called"
 BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
 
@@ -55,7 +56,10 @@ class Advice:
         self.may_warn_of_counts = True
 
     def step_decided(self, decision: StepResult) -> None:
-        """Log why a step did not commit. The same reason is not logged twice in a row."""
+        """Log why a step did not commit, or warn that its gradients may be scaled wrongly.
+
+        The same reason is not logged twice in a row. BETWEEN_STEPS is normal, and is never logged.
+        """
         if not decision.committed:
             # `decision.step` counts the committed steps, so the one that failed is the next.
             if decision.why not in (self._last_abort_reason, BETWEEN_STEPS):
@@ -64,7 +68,9 @@ class Advice:
         elif self._last_abort_reason != SKIPPED:
             # SKIPPED is remembered across commits, since a loop may skip a step in each iteration.
             self._last_abort_reason = ""
-        # Were fewer groups left at the end of the step than had taken part in its first reduction?
+        # Suppose that the script sums a count of tokens over 3 groups, and one group dies before
+        # `backward()`. The loss is then divided by the count of 3 groups, but only 2 contribute
+        # gradients. `participants` is 0 if the step has not committed, and then no harm is done.
         has_lost_group = decision.first_reduction_groups > decision.participants > 0
         has_script_reduction = self._engine.step_so_far.has_script_reduction
         if has_lost_group and has_script_reduction and self.may_warn_of_counts:
@@ -107,7 +113,8 @@ class Advice:
             return max(engine.announced_groups, engine.num_participants()) > 1
 
         def warn(text: str) -> None:
-            # All groups run the same script, so one warning from the main rank is enough.
+            # All groups run the same script, so one warning from the main rank is enough. Before
+            # the first step the main rank is not known for sure, so rank 0 of each group warns.
             is_main_unknown = not engine.has_begun and presence.group_rank == 0
             if engine.is_main() or is_main_unknown:
                 self._warn("%s", text)

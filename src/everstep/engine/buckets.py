@@ -1,11 +1,15 @@
 """Buckets of gradients, which are fixed by the order of the parameters and reduced in that order.
 
-torch's Reducer rebuilds its buckets after the first iteration. A joiner has not had that iteration,
-so it would issue other operations than the older members. So the buckets here never change.
+torch's DDP rearranges its buckets after the first iteration. If we did that, a joiner in its first
+iteration would reduce other buckets than the older members. So the buckets here never change.
 
-Unused parameters are found without a search of the autograd graph: each bucket carries a *mark* for
-each parameter, a number that tells whether the parameter was used. A bucket may also carry the
-*step header*, which records the samples that each member has put into the step (header.py).
+A bucket is reduced as one flat tensor, which holds three things:
+
+    gradients     those of all its parameters, one after another
+    marks         one number for each parameter, which tells whether the member has a gradient for
+                  it; their sums reveal unused parameters without a search of the autograd graph
+    step header   which samples each member has put into the step (header.py); only the first
+                  bucket of a backward pass may have one
 """
 
 import zlib
@@ -24,15 +28,17 @@ from everstep.recovery.sharded import is_sharded
 # The first bucket is small, so that the first reduction starts early.
 FIRST_BUCKET_BYTES = 1 << 20
 BUCKET_BYTES = 25 << 20
-# A remainder below this size gets no bucket of its own: that would cost more than overlap saves.
+# If the remaining parameters are smaller than this, they go into the current bucket even if it is
+# full. One more reduction would cost more time than starting this one early saves.
 REMAINDER_MIN_BYTES = 64 << 10
 # If a bucket's gradients have at least this many elements on average, it is faster to copy and
 # scale each of them in one call than to copy them all and then scale the whole buffer.
 _LARGE_ON_CPU = 1 << 13
 _LARGE_ON_GPU = 1 << 17
-# A member marks a parameter with _DENSE or _SPARSE, by its gradient, and with 0 if it has none. The
-# marks are summed, and a sum between 0 and 1 means that all gradients were sparse. This holds for
-# up to 16,000 members, in any floating-point dtype.
+# A member's mark for a parameter is _DENSE or _SPARSE, like its gradient, or 0 without a gradient.
+# The reduction sums the marks. A sum of 0 means that nobody has used the parameter, and 1 or more
+# that some gradient was dense. A sum in between means that all gradients were sparse: the sparse
+# marks of up to 16,000 members add up to less than 1, in any floating-point dtype.
 _DENSE = 1.0
 _SPARSE = 2.0**-14
 
@@ -83,7 +89,8 @@ class _Buffer:
         self.marks = self._flat[numel : self._header_offset]
         self.views: list[torch.Tensor] = []
         offset = 0
-        # The views have autograd's strides. Copying between different ones takes ten times as long.
+        # Each view gets the strides that autograd gives the parameter's `.grad`. A copy between
+        # tensors with different strides takes ten times as long.
         for part in parts:
             strides = torch.empty_like(part, device="meta").stride()
             self.views.append(self._flat.as_strided(part.shape, strides, offset))
@@ -116,8 +123,8 @@ class GradientReduction:
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
-        # The header tells how many batches this member's gradients are the sum of. Once it is
-        # reduced, it tells that for every member.
+        # The header of this backward pass. Every bucket of the pass reads from it how many batches
+        # the members' gradients are the sum of. At most one of them also *carries* (sends) it.
         self.header: StepHeader | None = None
         self._carries_header = False
         self._header_numel = 0
@@ -162,7 +169,8 @@ class GradientReduction:
             buffer.gradients.zero_()
             marks = [_mark_of(gradient) for gradient in local]
             upload(buffer.marks, torch.tensor(marks, device="cpu"))
-        # A large gradient is worth a call of its own, which passes through memory only once.
+        # For large gradients, one `mul` each is faster: it copies and scales in a single pass over
+        # the memory. For small ones, it is faster to make only two calls in all.
         large_numel = _LARGE_ON_CPU if buffer.gradients.is_cpu else _LARGE_ON_GPU
         if buffer.gradients.numel() >= large_numel * len(buffer.views):
             for view, gradient in zip(views, gradients, strict=True):
@@ -176,9 +184,10 @@ class GradientReduction:
         return self._buffer.reduced
 
     def clear(self) -> torch.Tensor:
-        """Return a buffer of zeros, into which a result is received from other members.
+        """Return a buffer of zeros, to receive the result from other members after a failure.
 
-        The buffer is new and never goes into the pool, since no Work tells when the writes end.
+        The buffer is new, and `release` never puts it into the pool. This object has no Work for
+        that transfer, and so cannot tell when the writes have ended.
         """
         self.release()
         self._buffer = _Buffer(self._bucket.parameters, self._header_numel)
@@ -202,7 +211,7 @@ class GradientReduction:
     def _copy_results(self, buffer: _Buffer) -> None:
         gradients = self._gradients()
         if _are_all_dense(gradients):
-            # This member has marked every parameter as dense, so the sums need not be read.
+            # This member's own marks make every sum at least _DENSE, so the sums need not be read.
             copy_each(gradients, buffer.views)
             return
         # `abs` makes the marks real if the bucket's dtype is complex.
@@ -262,6 +271,7 @@ def make_buckets(
     compare these flags and the parameters' sizes before they reduce.
     """
     buckets: list[list[torch.nn.Parameter]] = []
+    # For each dtype and device, the index of the bucket that is being filled.
     open_bucket: dict[tuple[torch.dtype, torch.device], int] = {}
     sizes: list[int] = []
     bytes_left = sum(local_part(parameter.detach()).nbytes for parameter in parameters)

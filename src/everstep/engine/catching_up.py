@@ -4,21 +4,18 @@ Such a joiner is a partial member: it follows the steps without contributing, an
 donor (core/member/partial.py). The state is compared and sent in *chunks*, which are ranges of its
 tensors' bytes. The joiner catches up in three stages:
 
-    entry    It takes over all that its script needs to begin. It skips the large tensors if it has
-             older values of them, from first_weights.py or from an earlier step.
-    sweeps   In the background of each step it scans the large tensors, and replaces the chunks
-             that differ from the donor's. Its own optimizer then keeps those chunks current.
-    check    At a vote it compares the state with the donor's, and replaces what differs. Once its
-             own optimizer has stepped and a check finds all weights equal, it is whole, and
-             contributes.
+    entry    When it enters the quorum, it takes over all that its script needs to begin. It skips
+             the large tensors if it has older values of them, from first_weights.py or from an
+             earlier step.
+    sweeps   A sweep goes through the large tensors once, in the background of one or more steps,
+             and replaces the chunks that differ from the donor's. A replaced chunk stays current,
+             since the joiner's optimizer steps with the same averaged gradients as the donor's.
+    check    At a vote, while the members wait, it compares the state with the donor's, and replaces
+             what still differs. Once its own optimizer has stepped and a check finds all weights
+             equal, it is whole, and contributes.
 
-To save time, the check of a large state skips the *proven* chunks: those that had the donor's
-digest in the last sweep, and whose first bytes still equal the donor's. A state of up to
-DIGESTED_AT_ONCE_BYTES is compared in full.
-
-When sweeps stop making progress, the check fetches the rest while the members wait. If the weights
-differ again after that, the group steps aside: it leaves the quorum, and fetches the whole state
-at its next entry.
+If a check has replaced weights and they differ again one step later, the group steps aside: it
+leaves the quorum, and fetches the whole state at its next entry.
 """
 
 import dataclasses
@@ -48,8 +45,8 @@ from everstep.recovery.sharded import local_of
 
 # If the state is no larger than this, a check digests all of it. That takes a few milliseconds.
 DIGESTED_AT_ONCE_BYTES = 32 << 20
-# Another sweep follows only if the last one fetched more than one chunk, but less than this
-# fraction of what the one before it fetched.
+# Sweeps are repeated only while they make progress: the last one must have fetched more than one
+# chunk, but less than this fraction of what the one before it fetched. The check fetches the rest.
 SWEEP_SHRINK_FACTOR = 0.75
 # A sweep is given up if no chunk arrives or is found equal in this many steps in a row.
 IDLE_STEPS_MAX = 10
@@ -79,8 +76,10 @@ class _Sweep:
 
     # How many chunks the previous sweep has fetched.
     fetched_before: float = math.inf
+    # The chunks that this sweep has found equal to the donor's, and those that it has replaced.
     equal: set[ChunkName] = dataclasses.field(default_factory=set)
     fetched: set[ChunkName] = dataclasses.field(default_factory=set)
+    # The number of steps in a row in which no chunk has arrived or was found equal.
     idle_steps: int = 0
 
     def remaining_chunks(self, pieces: Pieces) -> list[int]:
@@ -94,14 +93,16 @@ class _Progress:
 
     report: RecoveryReport
     began_at: float
-    # Whether the whole state equalled the donor's after the entry, or after the last check.
+    # Whether the state was *exact*, equal to the donor's in every part, at the end of the last
+    # check. Before the first check, it says the same of the entry.
     was_exact: bool
     # The current sweep, or None once the sweeps are over and only checks remain.
     sweep: _Sweep | None
-    # The entry covered the whole state, including the large tensors.
+    # The entry covered the whole state, including the large tensors. Checks do not change this.
     entered_exactly: bool = False
+    # The chunks that the last sweep has found equal to the donor's. A check may skip them.
     proven: set[ChunkName] = dataclasses.field(default_factory=set)
-    # This rank's optimizer has stepped since the state was last found or made exact.
+    # This rank's optimizer has stepped since the entry, or since `was_repaired` was last set.
     has_stepped: bool = False
     # A check has had to replace weights.
     was_repaired: bool = False
@@ -126,7 +127,8 @@ class CatchUp:
         self._progress: _Progress | None = None
         # The sweep's fetch that runs during the forward and backward passes of the current step.
         self._background_fetch: tuple[Pieces, BackgroundFetch] | None = None
-        # The tensors hold the job's values, perhaps of older steps, so the script may use them.
+        # This rank's tensors hold the job's values, though perhaps those of older steps. If so, an
+        # entry may skip the large tensors.
         self.has_weights = False
         # The last entry has overwritten some of this rank's tensors.
         self.has_written = False
@@ -149,8 +151,10 @@ class CatchUp:
         began_at = time.monotonic()
         first_weights = self.first_weights
         has_weights = self.has_weights or first_weights.is_fetched
+        # `needs_all_at_once` is set if an earlier catch-up could not keep the weights equal.
         takes_all = not has_weights or presence.replica.needs_all_at_once
 
+        # `Pieces` calls this once the donor has said which chunks its state has.
         def choose(pieces: Pieces) -> Sequence[int]:
             all_chunks = range(pieces.chunk_count)
             if takes_all:
@@ -158,6 +162,7 @@ class CatchUp:
             # A *bulk* chunk holds only bytes of large tensors, and can be left to the sweeps.
             return [index for index in all_chunks if not pieces.is_bulk(index)]
 
+        # `roles` tells which tensors are weights, and which are a weight's optimizer state.
         roles = roles_of(self._comparison)
         pieces = Pieces(
             self._state.save(), roles, choose, reusable_regions=first_weights.unplaced_tensors
@@ -205,7 +210,8 @@ class CatchUp:
         assert begun.quorum_id is not None
         sweep = self._progress.sweep
         self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
-        # The group's standing is the lowest of its ranks': it fetches while any of them does.
+        # The donor lends its state during this step only if this group has said FETCHING at the
+        # last vote. A group says so as long as any of its ranks has a sweep to do.
         group_standing = begun.partial[begun.rank]
         if group_standing is not Standing.FETCHING:
             return
@@ -231,8 +237,9 @@ class CatchUp:
         assert progress.sweep is not None
         sweep = progress.sweep
         if pieces.fetched:
-            # A weight and its optimizer state may depend on each other. So a chunk counts as
-            # fetched only if its counterparts have arrived in the same step.
+            # A weight and its optimizer state may depend on each other. If only one of them has
+            # arrived in this step, the optimizer's update may spoil it again. So such chunks are
+            # normally not recorded as fetched, and the next step looks at them again.
             sweep.fetched.update(map(pieces.name_of, pieces.fetched_in_whole_bundles()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
@@ -274,10 +281,11 @@ class CatchUp:
         self._add_to_report(progress, pieces)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
-            # A plain value (not a tensor) that was right at the entry and differs now is taken to
-            # be one that each group keeps for itself, so it is not loaded again. Plain values are
-            # still loaded if the state was inexact, if weights were replaced, or for a part that
-            # the script has made since the entry.
+            # Load the parts that differ, in a tensor or in a *plain value* such as a counter. There
+            # is one exception. Suppose that the state was exact, and no weight differs now. A plain
+            # value that has drifted apart all the same is taken to be one that each group keeps for
+            # itself. So in that case plain values are compared only in `new_parts`, which the
+            # script has registered since the entry.
             compares_all_values = not progress.was_exact or bool(pieces.repairs)
             parts_with_values = own_state.keys() if compares_all_values else self._state.new_parts
             differing = [
@@ -292,8 +300,9 @@ class CatchUp:
         elif roles or not progress.entered_exactly:
             self._update_standing(progress, begun.quorum_id, pieces.repairs)
         else:
-            # No module or optimizer is registered, so weights cannot be told apart from tensors
-            # that each group keeps for itself. Their differences are ignored.
+            # The entry has copied everything, and no module or optimizer is registered. A tensor
+            # that differs now may be one that each group keeps for itself, and without `roles`
+            # nothing tells it from a weight. So no difference counts as a fault.
             self._update_standing(progress, begun.quorum_id, ())
 
     def _wait_for_script(
@@ -309,9 +318,13 @@ class CatchUp:
     def _update_standing(
         self, progress: _Progress, quorum_id: QuorumId, repairs: Sequence[Repair]
     ) -> None:
-        """Decide from the weights that a check has replaced whether this rank may contribute."""
-        # If the state was exact and this rank's optimizer has stepped since, the check tests that
-        # step. Differences within the limit for rounding are then ignored.
+        """Decide whether this rank may contribute. `repairs` are the weights that a check replaced.
+
+        Equal weights are not enough. This rank's optimizer must also have stepped, which shows that
+        it makes the same update as the donor's.
+        """
+        # If the state was exact and this rank's optimizer has stepped since, any difference comes
+        # from that step. It is no fault if rounding explains it.
         tests_own_step = progress.was_exact and progress.has_stepped
         faults = [
             repair for repair in repairs if not tests_own_step or repair.roundings > ROUNDINGS_MAX
@@ -320,8 +333,10 @@ class CatchUp:
             if progress.has_stepped:
                 self.standing = Standing.WHOLE
         elif progress.was_repaired and progress.has_stepped:
+            # The weights were repaired once, and this rank's own step has made them differ again.
             self._step_aside(quorum_id, Setback.UNSETTLED, _UNSETTLED.format(path=faults[0].path))
         else:
+            # The weights are repaired now. A check after the next update shows if they stay equal.
             progress.was_repaired = True
             progress.has_stepped = False
         progress.was_exact = True
@@ -398,10 +413,15 @@ class CatchUp:
 
 
 def _choose_unproven(proven: set[ChunkName]) -> Callable[[Pieces], Sequence[int]]:
-    """Return the function that chooses the chunks of a check."""
+    """Return the function that chooses the chunks which a check compares.
+
+    The members wait during a check. So for a large state it skips the `proven` chunks, which the
+    last sweep has found equal, provided that their first bytes still equal the donor's.
+    """
 
     def choose(pieces: Pieces) -> Sequence[int]:
         if pieces.unknown_parts:
+            # The script has yet to register something, so this check cannot succeed anyway.
             return ()
         all_chunks = range(pieces.chunk_count)
         if pieces.report.total_bytes <= DIGESTED_AT_ONCE_BYTES:
@@ -426,7 +446,8 @@ def _differs(
     """
     assert isinstance(own_state, Mapping)
     assert isinstance(donors_state, Mapping)
-    # `tree` has the structure and the plain values. `pieces.changed` has addresses of storages.
+    # `flatten` splits a state into its tensors and a `tree` of all the rest, with the plain values.
+    # `pieces.changed` has the addresses of the storages in which the check has changed a byte.
     tree, tensors = flatten({"": donors_state})
     storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
     if storages & pieces.changed:

@@ -1,9 +1,13 @@
 """Compares the members' weights, a part in each step, and finds out why they differ.
 
-Each member sends a *digest* (a hash) of the step's part with its vote. If the digests differ, an
-*investigation* compares all weights. To *level* weights or settings is to make them equal, by
-copying one member's to all the others. The *layout* divides the bytes of all parameters into the
-parts (watched.py). Its own digest is equal on members that have the same parameters.
+Hashing all weights in every step would be slow. So a *layout* (watched.py) divides the bytes of all
+parameters into *parts*, by default up to 100, and the steps take the parts in turn. Each member
+sends a *digest* (a hash) of the step's part with its vote.
+
+If the digests differ, an *investigation* compares all weights, and ends in a `Verdict`. A harmless
+difference, such as one by rounding, is *levelled*: one member's weights are copied to all others.
+
+copies.py uses the same class to compare the ranks of one replica group.
 """
 
 import dataclasses
@@ -85,7 +89,8 @@ class Finding:
     verdict: Verdict
     # The ranks that differ from the majority, if there is one.
     differing: tuple[int, ...] = ()
-    # A message for the user: what differs, since when, and what to do. Empty if logged before.
+    # A message for the user: what differs, since when, and what to do. It is empty for EQUAL, and
+    # for a ROUNDING that an earlier investigation has reported already.
     text: str = ""
     # Which parameter differs, and since when.
     what: str = dataclasses.field(default="", compare=False)
@@ -109,7 +114,8 @@ class Comparison:
             raise ValueError(f"within={within} steps; use 1 or more, or 0 for no comparison")
         self._within_steps = within
         self._host = host
-        # If set, all members take over the weights of rank 0 when nobody can tell whose are right.
+        # This is the Manager's `on_difference="level"`: if nobody can tell whose weights are right,
+        # all members take over those of rank 0, instead of stopping.
         self.levels = levels
         self._parameters = WatchedParameters(within, host)
         # The step at which this member began to compare.
@@ -120,7 +126,10 @@ class Comparison:
         self._levelled_at: int | None = None
 
     def watch(self, name: str, thing: object) -> None:
-        """Compare the parameters of this module or optimizer, or of a bound method's object."""
+        """Compare the parameters of `thing` from now on.
+
+        `thing` is a module, an optimizer, or a bound method of one, such as `model.state_dict`.
+        """
         self._parameters.watch(name, thing)
 
     def another(self) -> "Comparison":
@@ -136,7 +145,11 @@ class Comparison:
 
     @property
     def expects_equal_weights(self) -> bool:
-        """Whether it is a fault, which stops a member, if its weights differ from the others'."""
+        """Whether weights that differ between members count as a fault.
+
+        They do not if nothing is compared, if differences are levelled anyway, or if the members
+        are known to round differently.
+        """
         return self._within_steps > 0 and not self.levels and self._levelled_at is None
 
     def parameters(self) -> list[Tensor]:
@@ -149,21 +162,23 @@ class Comparison:
     def digest(self, step: int) -> int:
         """Return a digest of this step's part of the weights, or NOTHING, which matches any digest.
 
-        Weights on a device are digested asynchronously, so for them this returns the previous
-        step's digest. `extremes` and `are_equal` compare the members' digests in one allreduce.
+        For weights on a GPU, this only starts to compute the step's digest, so that nobody waits
+        for the GPU. It returns the digest that the previous step has started.
         """
         if not self._within_steps:
             return NOTHING
         if self._levelled_at is not None:
-            # These members are known to drift apart, so digests would differ in every step. When it
-            # is time to level them again, a random number causes the investigation.
+            # The members round differently, so real digests would differ in every step. They send
+            # none until it is time to level them again. Then each sends a random number. Those
+            # differ, which starts the investigation.
             is_due = step - self._levelled_at >= self._within_steps
             return secrets.randbits(62) if is_due else NOTHING
         if self._first_step is None or step < self._first_step:
             self._first_step = step
         layout = self._parameters.layout(step)
         if layout.is_on_host:
-            # The second argument seeds the hash, so another layout or step gives another digest.
+            # The second argument seeds the hash. `layout.digest` covers the parameters' names and
+            # shapes, so a member with other parameters, or at another step, gets another digest.
             return Digest(layout.pieces(step % layout.parts), layout.digest + step).value()
         return self._digest_on_device(step)
 
@@ -172,6 +187,7 @@ class Comparison:
         if step not in self._pending_digests:
             layout = self._parameters.layout(step)
             digest = Digest(layout.pieces(step % layout.parts), layout.digest + step)
+            # Of the older digests, only the previous step's is still needed.
             self._pending_digests = {
                 at: earlier for at, earlier in self._pending_digests.items() if at == step - 1
             }
@@ -197,9 +213,13 @@ class Comparison:
         and nothing has changed here.
         """
         layout = self._parameters.look_again()
+        # First find the last step at which the weights were known to be equal. The message names
+        # it, and the tolerance for rounding grows with the number of steps since then.
+
         # For weights on a device, the vote has carried the digest of the previous step.
         digest_step = step if layout.is_on_host else step - 1
-        # The same part was last compared at this step, unless this member has joined since.
+        # A part is compared every `layout.parts` steps. So the part that differs now was still
+        # equal at `earlier_step`, provided that this member was already comparing then.
         earlier_step = digest_step - layout.parts
         was_comparing = self._first_step is not None and self._first_step <= earlier_step
         last_compared_step = earlier_step if was_comparing else None
@@ -222,6 +242,7 @@ class Comparison:
             rows, what = first_difference(group, layout.texts, names)
             return _real_difference(rows, names, f"{what}, {when}")
 
+        # Compare a digest of each whole parameter. A row is a member, and a column is a parameter.
         count = len(layout.watched)
         digests = [Digest(layout.whole(index), seed=0).value() for index in range(count)]
         # The leading zero keeps the tensor from being empty.
@@ -236,13 +257,15 @@ class Comparison:
                 self._first_step = step
             return Finding(Verdict.EQUAL)
 
-        # The message should name a parameter from the part whose digests differed, if there is one.
+        # The message names the first parameter that differs by more than rounding. `when` is about
+        # the part that the vote has compared, so sort that part's parameters to the front.
         suspects = layout.indices(digest_step % layout.parts)
         differing.sort(key=lambda index: index not in suspects)
         for watched in (layout.watched[index] for index in differing):
             if not differs_by_rounding(group, watched.parameter, step - equal_at):
                 what = f"{watched.name} differs, {when}"
                 return _real_difference(list(map(tuple, digest_rows)), names, what)
+        # Rounding explains every difference. The caller levels the weights next.
         name = layout.watched[differing[0]].name
         text = _ROUNDING.format(name, when, names[0]) if self._levelled_at is None else ""
         self._levelled_at = step
@@ -253,8 +276,10 @@ class Comparison:
     ) -> tuple[list[int], str]:
         """Return the ranks whose script differs from the majority's, and a sentence that says how.
 
-        `operation` describes this member's next one. Without a majority, the member that has been
-        in the job for longest is taken to be right. It has the lowest incarnation.
+        Call this after the members have issued different collectives. `operation` names the one
+        that this member has issued. Scripts are compared by that, and by which parameters they
+        train. In a tie, the member that has been in the job for longest is taken to be right. It
+        has the lowest incarnation.
         """
         own = [
             f"{watched.name} {'trained' if watched.parameter.requires_grad else 'frozen'}"
@@ -304,7 +329,8 @@ class Comparison:
 def extremes(digest: int | None) -> tuple[int, int]:
     """Return the digest and its negation, for an allreduce with MIN.
 
-    The result holds the lowest and the negated highest digest, which `are_equal` compares.
+    That way one allreduce finds both the lowest and the highest digest. For the digests 5 and 7,
+    the members send (5, -5) and (7, -7), and all get (5, -7). Pass that result to `are_equal`.
     """
     if digest is None or digest == NOTHING:
         return NOTHING, NOTHING
@@ -345,6 +371,8 @@ def first_difference(
     length = int(group.allgather(torch.tensor([len(own)], device="cpu")).max())
     digests = [xxhash.xxh3_64_intdigest(text.encode()) >> 1 for text in own]
     rows = group.allgather(torch.tensor(digests + [0] * (length - len(own)), device="cpu")).tolist()
+    # The digests show the first position at which the lists differ. Only the texts at that position
+    # are exchanged, padded to one length.
     first = _differing_columns(rows)[0]
     text = own[first] if first < len(own) else "nothing"
     encoded = text.encode()[:TEXT_BYTES].ljust(TEXT_BYTES)

@@ -29,7 +29,8 @@ _SPARSE = 1
 class CopiedGradients:
     """Takes the buckets of a backward pass through the three parts.
 
-    `siblings` connects the ranks of this group. `reduce` begins part 2 for a bucket of one row.
+    `siblings` connects the ranks of this group. `reduce` begins part 2. It is called with a Bucket
+    whose only parameter has this rank's row as its gradient.
     """
 
     def __init__(self, siblings: Siblings, reduce: Callable[[Bucket], None]) -> None:
@@ -42,7 +43,11 @@ class CopiedGradients:
         self._between_groups: list[_Rows] = []
 
     def add(self, bucket: Bucket) -> None:
-        """Begin part 1 for a bucket whose gradients are complete, and part 2 for the one before."""
+        """Begin part 1 for a bucket whose gradients are complete, and part 2 for the one before.
+
+        Part 2 needs the result of part 1. It lags by one bucket, so that the backward pass can go
+        on while the reduce-scatter runs.
+        """
         rows = self._rows_of.get(bucket)
         if rows is None or not rows.is_up_to_date():
             rows = self._rows_of[bucket] = _Rows(bucket, self._siblings.rank, self._siblings.size)
@@ -100,6 +105,7 @@ class _Rows:
         # A dummy parameter whose gradient is this rank's row. Part 2 reduces it like a real one.
         self._row_parameter = torch.nn.Parameter(self._own_row, requires_grad=False)
         self.own_bucket = Bucket([self._row_parameter], bucket.what)
+        # Every average is known to be dense, so `copy_to_grads` need not read the marks.
         self._are_all_dense = False
 
     def is_up_to_date(self) -> bool:
@@ -134,8 +140,10 @@ class _Rows:
     def store_own_average(self) -> None:
         """Put the average over all groups into this rank's row, unless it is in the row already.
 
-        The average is in another tensor if this group's batch did not count. In that case
-        `copy_to_grads` must read the marks, too.
+        Part 2 normally writes the average into the row, which is the dummy parameter's `.grad`. But
+        if this group's batch does not count, part 2 drops that `.grad`, and the average arrives in
+        a new tensor. This group's own gradients then do not tell which parameters were used, so
+        `copy_to_grads` must read the marks.
         """
         average = self._row_parameter.grad
         if average is self._own_row:

@@ -45,7 +45,7 @@ class Copies:
 
     @property
     def is_open(self) -> bool:
-        """False once the Manager has ended. When it starts again, the ranks connect anew."""
+        """False once the Manager has ended. If it starts again, it makes a new Copies object."""
         return not self.siblings.is_closed
 
     def add(self, name: str, module: torch.nn.Module) -> None:
@@ -61,7 +61,10 @@ class Copies:
         return True
 
     def share(self, tensors: Sequence[torch.Tensor | None]) -> None:
-        """Broadcast the tensors from rank 0. Skip any that is None or of another size on a rank."""
+        """Broadcast the tensors from rank 0.
+
+        A tensor is skipped if it is None on any rank, or if its size differs between the ranks.
+        """
         if not tensors:
             return
         sizes = torch.tensor(
@@ -88,11 +91,12 @@ class Copies:
     def compare(self, step: int) -> None:
         """Compare this step's part of the weights between the ranks.
 
-        If they differ only by rounding, or the option `Comparison.levels` is set, all ranks take
+        If they differ only by rounding, or the Manager has `on_difference="level"`, all ranks take
         the weights of rank 0. Any other difference raises ReplicasDiffer on all ranks.
 
-        Call this after the step has committed and before the optimizer steps. The comparison
-        between the groups must come first, since it can repair a group from the others.
+        Call this after the step has committed and before the optimizer steps. The vote has then
+        compared the groups already. That must come first: it can repair a group with wrong weights
+        from the other groups, where this method could only raise.
         """
         if self._are_equal("the copies' weights", self._comparison.digest(step)):
             return
@@ -103,7 +107,7 @@ class Copies:
             return
         odd_ranks = ", ".join(names[rank] for rank in finding.differing)
         what = f"{finding.what} ({odd_ranks})" if odd_ranks else finding.what
-        # "Levels" is a verb: the option levels out any difference, with the weights of rank 0.
+        # `levels` is True with `on_difference="level"`.
         may_overwrite = finding.verdict is Verdict.ROUNDING or self._comparison.levels
         if not may_overwrite:
             raise ReplicasDiffer(_COPIES_DIFFER.format(what))
@@ -114,7 +118,7 @@ class Copies:
 
     def state_replaced(self) -> None:
         """Forget what was compared: the weights have come from a checkpoint or another group."""
-        # None means that the new weights have never been overwritten with those of rank 0.
+        # `levelled_at` is the step at which a difference by rounding was last evened out, if ever.
         self._comparison.load_state_dict({"levelled_at": None})
 
     def _are_equal(self, what: str, digest: int) -> bool:
@@ -134,6 +138,7 @@ class Copies:
             self.siblings.wait(work)
             if self.siblings.rank > 0:
                 copy_each(pieces, torch.split(flat, [len(piece) for piece in pieces]))
+        # A tensor that is not contiguous has received its values in a copy.
         for tensor, values in packed:
             if values is not tensor:
                 tensor.copy_(values)

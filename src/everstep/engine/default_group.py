@@ -40,6 +40,7 @@ class DefaultGroupWatch:
         self._group_size = ranks
         self._has_other_groups = has_other_groups
         self._warn = warn
+        # Call this to stop watching. It does nothing before `start`.
         self.stop: Callable[[], None] = lambda: None
 
     def start(self) -> None:

@@ -45,13 +45,16 @@ class DrainOnSigterm:
 
     def _on_signal(self, signum: int, _frame: FrameType | None) -> None:
         if signum not in self._installed:
-            # The Manager has ended. Either the script's handler has passed the signal on, or a
-            # library such as Lightning has put this handler back, in place of the default action.
+            # This object no longer handles the signal, as after the Manager's end. It can still be
+            # called in two ways. The script's own handler may pass the signal on, and then there is
+            # nothing to do. Or a library such as Lightning has saved this handler earlier, and has
+            # installed it again. Then the signal must have its default action, and end the process.
             if signal.getsignal(signum) == self._on_signal:
                 signal.signal(signum, signal.SIG_DFL)
                 signal.raise_signal(signum)
             return
         if signum == signal.SIGTERM:
+            # Restore the default action, so that a second SIGTERM ends the process.
             self._installed.remove(signum)
             signal.signal(signum, signal.SIG_DFL)
         if os.getpid() != self._pid:
@@ -70,7 +73,7 @@ def _consequence() -> str:
     """Return what the user is told will follow the signal."""
     has_agent = bool(agent_folder())
     if has_agent:
-        # The agent also signals the ranks of a group that has failed, which reach no further step
-        # boundary. The agent's own log gives the reason.
+        # Promise no step boundary here. The agent also sends the signal to the remaining ranks of a
+        # group that has failed, and those never reach one. The agent's own log gives the reason.
         return "this worker is asked to end"
     return "this group leaves at the next step boundary"

@@ -7,9 +7,14 @@
 The wrappers in train/ call these as the script reaches them. All calls belong to the training
 thread, except `drain` and `report_error`.
 
-Joiners enter where an iteration of the script's loop begins, at an entrance (entrances.py). A group
-that is evicted in the middle of an iteration *sits out* the rest of it: its script goes on, but
-nothing is reduced or voted on.
+A step *begins* at the first sign of it, such as a draw from the sampler or a forward pass. That is
+where state is sent to joiners, taken over, or saved. The step is *open* once the script has reduced
+gradients or a tensor of its own in it. Only a vote can end it.
+
+Joiners enter where an iteration of the script's loop begins, at an entrance (entrances.py). That
+also holds for a group that is *left out*: it has lost its place in the quorum, and must join again.
+If that happens in the middle of an iteration, the group *sits out* the rest of the iteration: its
+script goes on, but nothing is reduced or voted on.
 """
 
 import contextlib
@@ -60,12 +65,14 @@ from everstep.settings.worker_environment import has_lighthouse
 
 # If the script passes none of these, this process's lighthouse and group come from the launcher.
 PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
-# This exceeds the longest iteration that turns.py can detect.
+# A group sits out at most this many steps, in case the end of its iteration is never detected. The
+# number exceeds the longest iteration that turns.py can detect.
 SIT_OUT_STEPS_MAX = STEPS_KEPT
 # An average is reduced as a sum, and divided afterwards.
 _REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "max": ReduceOp.MAX}
 # A sentinel for `_first_zero_grad`, set if the script makes a step before its first `zero_grad()`.
-# It equals no line of the script, so no `zero_grad()` of that script ever begins a step.
+# Such a script calls `zero_grad()` after `step()`, so that call must not begin a step. It never
+# does, since the sentinel equals no line of the script (see `Engine.zero_gradients`).
 _AFTER_A_STEP = "after a step"
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
 _SITS_OUT = "this group joins the others when its next iteration begins"
@@ -159,8 +166,8 @@ class Engine:
         self._are_joiners_waiting = False
         # This group lost its place in the quorum in the last step, and must join again.
         self._was_left_out = False
-        # The step begins only at the entrance that the script is about to reach, although a forward
-        # pass or `zero_grad()` has come already.
+        # A forward pass or `zero_grad()` would have begun the step, but that was put off until the
+        # script's next entrance (see `_begin_unless_entrance_follows`).
         self._awaits_entrance = False
         # A group that was left out in the middle of an iteration takes no part in the rest of it.
         # This is how many more steps it sits out at most. The end of the iteration resets it to 0.
@@ -170,16 +177,18 @@ class Engine:
         self.times = JobTimes()
         self.batches_committed = 0
         self._main_rank = MainRank()
+        # The job's step as of the last vote, or of the checkpoint. `known_step` falls back on it.
         self._last_step = 0
         self._did_last_step_commit = False
+        # Together with the step, this gives each evaluation a name that all groups agree on.
         self._evaluations_since_step = 0
-        # The modules hold the first group's buffers, for `evaluate`.
+        # True while `evaluate` has put the first group's buffers into the modules.
         self.is_evaluating = False
         # The groups that ran along in the last committed step. `evaluate` sends them its result.
         self._listeners: tuple[MemberId, ...] = ()
         # The last committed step that this group took part in.
         self._last_step_taken_part_in: int | None = None
-        # How often this group has stepped aside, because it called `evaluate` alone.
+        # How often this group has stepped aside because no other group joined its `evaluate`.
         self._evaluations_alone = 0
 
         self.live_state.register(
@@ -194,8 +203,9 @@ class Engine:
             raise ConfigError("the Manager has already been started")
         is_placed_by_launcher = all(self._arguments[name] is None for name in PLACE_ARGUMENTS)
         if is_placed_by_launcher and has_lighthouse() and not dist.is_initialized():
-            # Workers that were started as one world, as by torchrun, have no replica group id with
-            # which to join that lighthouse. Have the agent restart them as replica groups.
+            # The job has a lighthouse, but the agent may have started its workers as one
+            # torch.distributed world, as torchrun does. They then have no replica group id to join
+            # with, and this has the agent restart them as groups. Otherwise it returns at once.
             start_again_as_groups()
         settings = manager_settings(**self._arguments)
         self._settings = settings
@@ -220,6 +230,7 @@ class Engine:
         self._was_left_out = False
         self._awaits_entrance = False
         if self._can_run_along:
+            # If the job is running already, the first forward pass fetches the job's weights.
             recovery.catch_up.first_weights.watch_forward_passes()
 
     @property
@@ -244,7 +255,9 @@ class Engine:
     def end(self, error: BaseException | None, *, has_finished: bool = False) -> None:
         """Leave the job. `error` is the exception that ends the script, if one does.
 
-        `has_finished` is True if the training is complete. Groups that have rejoined then end too.
+        `has_finished` is True if the training is complete. Groups that have *returned* (rejoined
+        after a failure) cannot know that from their own count of steps. The lighthouse ends them
+        once the older groups have finished (core/lighthouse/ending.py).
         """
         self._last_step = self.known_step()
         if self._optimizer_hook is not None:
@@ -261,13 +274,13 @@ class Engine:
             presence.has_finished = has_finished
             try:
                 if has_finished and self._has_returned_members(presence):
-                    # Write the checkpoint before leaving. The returned groups keep their state
-                    # until this group's Goodbye, so nothing is lost if it dies while it writes.
+                    # The returned groups stay until this group has left. So write the checkpoint
+                    # first: if this group dies while it writes, they still hold the state.
                     with presence.timekeeper.section("checkpoint"):
                         self._write_last_checkpoint(presence)
             finally:
                 presence.__exit__(None, error, None)
-            # A script that has failed may have left its weights half updated.
+            # A script that has failed writes no last checkpoint: its weights may be half updated.
             is_clean_exit = isinstance(error, SystemExit) and not error.code
             if error is None or is_clean_exit:
                 self._end_without_error(presence)
@@ -295,10 +308,12 @@ class Engine:
             self.live_state.checkpoints.end(None)
             return
         # The writer is the lowest-ranked group that made the last step and is still in the quorum.
-        # It is chosen again here, since the writer at the time of that step may have left.
+        # The writer at the time of that step may have left, so it is chosen again. No new step has
+        # committed here: `step_committed` is called only to pass that choice on.
         is_first = self._main_rank.participating_rank(presence) == 0
         checkpoints = self.live_state.checkpoints
         checkpoints.step_committed(self._last_step, is_due=False, is_first=is_first)
+        # With None, `end` writes nothing, and only waits for a checkpoint that is being written.
         checkpoints.end(None if presence.replica.others_stay else self.live_state.save)
 
     def end_block(self, error: BaseException | None) -> None:
@@ -332,9 +347,13 @@ class Engine:
     # ---- what the script hands over
 
     def register(self, name: str, save: Save, load: Load, *, owner: object = None) -> None:
-        """Add a part to the job's state. The weights of its `owner`, or of `save`, are compared.
+        """Add a *part* to the job's state: one object, which `save` reads and `load` sets.
 
-        If the job's state has come already, the part gets it at the next forward pass or vote.
+        If `owner` is a module or an optimizer, its weights are compared between the groups. The
+        default for `owner` is the object of which `save` is a bound method.
+
+        If this group has taken over the job's state already, the new part is loaded from that state
+        at the next forward pass or vote.
         """
         self.comparison.watch(name, save if owner is None else owner)
         self.live_state.register(name, save, load, may_replace=self.has_begun)
@@ -394,6 +413,7 @@ class Engine:
         """Return `current_step()`. If this call is the loop's condition, joiners enter here."""
         if self._presence is not None and not self.has_open_step and self._entrances.is_condition():
             self._entrances.note_entrance()
+            # Only a transfer needs the step to begin right here. Otherwise it may begin later.
             if self._is_transfer_due:
                 self.be_in_step()
         return self.current_step()
@@ -420,14 +440,17 @@ class Engine:
         """Whether the next step begins with a transfer of state, from or to this group."""
         if self._are_joiners_waiting or self._was_left_out:
             return True
+        # This group may also have been left out since the last vote. Only a group of one rank may
+        # act on that (`_is_left_out_within_iteration` says why).
         return self.has_begun and self.presence.group_size == 1 and self.stepper.is_left_out
 
     def _handle_missing_entrance(self) -> None:
-        """Handle a script that reduces or votes before it has reached the expected entrance."""
+        """Stop waiting for the expected entrance, since the script reduces or votes without it."""
         if not self._awaits_entrance:
             return
         self._awaits_entrance = False
         if self._are_joiners_waiting and not self._was_left_out:
+            # This group only sends the state, and the step cannot be put off any longer.
             self.be_in_step()
         elif not self._steps_to_sit_out:
             # This group must not take the state over in the middle of a pass. It sits the step out.
@@ -436,7 +459,8 @@ class Engine:
     def be_in_step(self) -> None:
         """Begin a step. If necessary, first join, fetch the state, and enter the quorum.
 
-        If a step has already begun, this returns at once.
+        If a step has already begun, this only loads the parts that still wait for the job's state.
+        While this group sits out, it begins no step.
         """
         self._awaits_entrance = False
         if not self.has_begun:
@@ -452,8 +476,8 @@ class Engine:
         self._entrances.step_begins()
         if self.stepper.begin():
             self._main_rank.step_begun(self.presence, self.stepper.current_beginning())
-            # A joiner that was let in during the others' iteration would stay one backward pass
-            # behind them. It leaves the quorum, and enters at another step.
+            # If this group has just been let in, in the middle of the others' iteration, it would
+            # stay one backward pass behind them. So it leaves again, and enters at another step.
             if self._entrances.declines_entry() and self.runs_along_now:
                 self.stepper.along.step_aside(_LET_IN_MID_ITERATION, Setback.LATE)
         self.live_state.load_late()
@@ -468,24 +492,34 @@ class Engine:
         return self.stepper.is_left_out and has_one_rank and not self._ends_iteration()
 
     def _ends_iteration(self) -> bool:
+        """Return whether the next step begins an iteration of the script's loop.
+
+        The entrances decide that if they can, and otherwise the order of the optimizers' turns.
+        """
         by_entrances = self._entrances.ends_iteration()
         return self._turns.ends_iteration() if by_entrances is None else by_entrances
 
     def zero_gradients(self, place: tuple[CodeType, int]) -> None:
         """Begin a step if this `zero_grad()` is called from the same line as the script's first.
 
-        A `zero_grad()` at another line may be in the middle of an iteration: a script may call
-        `step()` and `zero_grad()`, and then update an average of the weights. A joiner needs the
-        updated average, so in that case the next step only begins with its forward pass.
+        `place` is the caller's line. If the script's first `zero_grad()` comes before its first
+        step, that line is at the top of the loop. Any other `zero_grad()` may be in the middle of
+        an iteration. Suppose that a script calls `step()`, then `zero_grad()`, and then updates an
+        average of the weights. If the next step began at that `zero_grad()`, a joiner would get the
+        average without the update. So that step begins later, with its forward pass at the latest.
         """
         self._first_zero_grad = self._first_zero_grad or place
         if self._first_zero_grad == place:
             self._begin_unless_entrance_follows()
 
     def step_to_make(self, count: int) -> int:
-        """Return the job's step, and begin the next one unless the job has made `count` steps."""
+        """Return the job's step, and begin the next one unless the job has made `count` steps.
+
+        `manager.steps(count)` calls this before each iteration.
+        """
         if not self.step_so_far.has_gradients:
-            # The script may have reduced something for its log, after the last step.
+            # If the script has reduced something for its log after `step()`, that has opened a
+            # step, which ends here. A step with gradients stays open: the script may accumulate.
             self.skip_open_step()
         if not self.ends_loop(self.known_step() >= count):
             self.start_step()
@@ -494,19 +528,23 @@ class Engine:
     def ends_loop(self, is_over: bool) -> bool:
         """Return whether a loop ends here. `is_over` is True if this group's own count says so.
 
-        The count is reliable only if this group's latest step has committed. In that case the loop
-        ends without asking the other groups, which may have left, or be busy after their loop.
+        If this group's latest step has committed, its count is the job's. The loop then ends
+        without a word to the other groups, which may have left, or be busy after their loop.
+        Otherwise the count may be outdated. This then returns False, so that the caller begins a
+        step, which brings the group up to date.
         """
         if not is_over or not self._did_last_step_commit:
             return False
+        # A checkpoint that is due is normally written when the next step begins, but none follows.
         self.stepper.recovery.save_if_due()
         return True
 
     def ends_epoch(self, is_over: bool) -> bool:
-        """Do as `ends_loop`, but keep a checkpoint that is due for `save_after_epoch`.
+        """Return whether an epoch's loop ends here, as `ends_loop` does, but write no checkpoint.
 
-        The script may yet step a scheduler for this epoch, or note its best loss. A job that
-        resumes begins with the next epoch, so the checkpoint must hold those changes.
+        After the loop, the script may step a scheduler for this epoch, or note its best loss. A job
+        that resumes begins with the next epoch, so the checkpoint must hold those changes. If one
+        is due, `save_after_epoch` writes it later.
         """
         if not is_over or not self._did_last_step_commit:
             return False
@@ -534,7 +572,11 @@ class Engine:
             self.stepper.complete()
 
     def reduce_optional(self, reduction: Reduction) -> None:
-        """Make a reduction that the step does not depend on, as for buffers, and wait for it."""
+        """Make a reduction that the step can do without, and wait for it.
+
+        The broadcast of buffers before a forward pass is one. It is skipped while this group sits
+        out or waits for an entrance, and once optional reductions have been turned off.
+        """
         if not self._steps_to_sit_out and not self._awaits_entrance and self.stepper.makes_optional:
             self.stepper.reduce_optional(reduction)
 
@@ -570,8 +612,9 @@ class Engine:
             )
         group_result = None
         if copies is not None:
-            # Another rank of this group may be waiting for this one to enter a new quorum. That
-            # must happen before the collective within the group, or each would wait for the other.
+            # Begin the step before the collective within the group. Another rank may be waiting
+            # for this one to enter a new quorum. If this rank went into the collective first, each
+            # would wait for the other.
             self.be_in_step()
             group_result = copies.reduce(tensor, _REDUCE_OPS[op])
             if is_average:
@@ -579,7 +622,7 @@ class Engine:
         return self.issue(TensorReduction(tensor, _REDUCE_OPS[op], is_average, group_result))
 
     def issue(self, reduction: Reduction) -> AllReduce:
-        """Add a reduction to the step that the script may wait for by itself."""
+        """Start one of the script's own reductions, and return a handle to wait for it."""
         self._handle_missing_entrance()
         self.step_so_far.has_script_reduction = True
         if self._steps_to_sit_out:
@@ -636,6 +679,8 @@ class Engine:
         """
         so_far = self.step_so_far
         has_reduced = so_far.has_script_reduction or so_far.has_gradients
+        # While this group sits out, its reductions are dropped, so no step is ever open. `decide`
+        # must still see each step, in order to find the end of the iteration.
         has_sat_one_out = self._steps_to_sit_out > 0 and has_reduced
         if not self.has_open_step and not has_sat_one_out:
             return
@@ -647,7 +692,8 @@ class Engine:
     def _prepare_vote(self, turn: str) -> None:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
         self._handle_missing_entrance()
-        # A group that sits out is treated like one that runs along: it may still register parts.
+        # At the first vote after a transfer, this raises if the script has not registered all parts
+        # of the state. A group that runs along or sits out is exempt: it may register them later.
         self.live_state.end_first_step(runs_along=self._steps_to_sit_out > 0 or self.runs_along_now)
         self._entrances.step_made()
         self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
@@ -683,12 +729,13 @@ class Engine:
         checkpoints = self.live_state.checkpoints
         self.batches_committed += decision.participants
         self._evaluations_since_step = 0
-        # A script may go on without a sampler after its epochs, and never call `start_step`.
+        # `save_after_epoch` normally resets this. But after its epochs a script may train on
+        # without a sampler, and then that call may never come.
         self.stepper.postpones_checkpoint = False
         if presence.group_size > 1 and self.uneven_passes.may_be_uneven(decision.contributions):
-            # Turn `reduce_optional` off, since a group that returns may make more passes than the
-            # others. Groups of one rank find that out when it happens, but several ranks could not
-            # agree on it then.
+            # From now on one group may make more passes in a step than another, and so ask for more
+            # optional reductions. Groups of one rank turn those off when such a mismatch occurs
+            # (stepper.py). Several ranks could notice it at different times, so they do it now.
             self.stepper.makes_optional = False
         self._listeners = decision.listeners
         self._last_step_taken_part_in = decision.step
@@ -720,7 +767,10 @@ class Engine:
             self.modules.check_averaged(parameters)
 
     def _before_any_optimizer_steps(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """Raise ConfigError if the optimizer would change wrapped weights before the vote."""
+        """Raise ConfigError if the optimizer would change wrapped weights before the vote.
+
+        torch calls this hook before the step of every optimizer in the process, wrapped or not.
+        """
         is_within_backward = backward_pass_id() >= 0
         if self.has_open_step or is_within_backward:
             self.modules.refuse_early_step(optimizer)
@@ -732,7 +782,8 @@ class Engine:
         """Return whether a script that wraps nothing is about to train a registered module."""
         if self._presence is None or self._has_optimizer or self.holdings.has_modules:
             return False
-        # torch.distributed.checkpoint makes a step without a learning rate, to create the state.
+        # torch.distributed.checkpoint steps with a learning rate of 0, only to create the
+        # optimizer's state. That is no training, so such parameter groups are left out.
         groups = [group for group in optimizer.param_groups if float(group.get("lr", 1.0))]
         stepped = {id(parameter) for group in groups for parameter in group["params"]}
         modules = self.comparison.modules().values()
@@ -796,7 +847,7 @@ class Engine:
         return self.presence.timekeeper.loading()
 
     def note_forward(self) -> None:
-        """Note that a forward pass in training mode begins."""
+        """Note that a forward pass in training mode begins. `before_forward` begins the step."""
         self.presence.timekeeper.note_forward()
 
     def note_evaluation(self) -> None:
@@ -960,10 +1011,10 @@ class Engine:
         self.comparison.load_state_dict(state["comparison"])
         self.holdings.state_replaced()
         self._turns.load_state_dict(state["turns"])
-        # `first_members` describes the members of the history's first step.
         if self.live_state.is_from_checkpoint:
-            # A new history begins. The checkpoint's `makes_optional` is ignored too, since the
-            # script may have been fixed after it was written.
+            # `first_members` describes a history's first step, and a checkpoint begins a new
+            # history. The checkpoint's `makes_optional` is ignored too: it is False if the script
+            # made uneven passes, but the script may have been fixed since.
             self.uneven_passes.first_members = []
         else:
             self.uneven_passes.first_members = state.get("first_members", [])

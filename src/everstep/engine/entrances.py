@@ -1,16 +1,14 @@
 """Finds the place in the script's loop at which a joiner enters and copies the members' state.
 
-A script may change its weights for a moment: it adds noise, or swaps an average in. So the state is
-taken over at an *entrance*, where an iteration begins. That is a draw from our sampler or loader,
-`start_step()`, `manager.steps()`, or the `current_step()` of a loop's condition.
-
-Only the call stack tells a loop's condition from any other call of `current_step()`. A call before
-the process's first forward pass is at the top of the loop, or before the loop. So its stack is
-recorded, and later calls with the same stack count as the loop's condition.
+Within an iteration, a script may change its weights for a moment: it adds noise, or swaps an
+average in. A joiner must not copy those weights. So the state is taken over at an *entrance*, where
+an iteration begins. That is a draw from our sampler or loader, `start_step()`, `manager.steps()`,
+or the call in a loop's condition such as `while manager.current_step() < 1000`.
 
 An iteration may have several steps, as in PPO. So the steps from one entrance to the next are
-counted. If recent iterations had the same count, joiners wait for the next entrance. Otherwise they
-enter at `zero_grad()` or at the forward pass.
+counted. If that count was the same in recent iterations, the next entrance can be predicted, and
+joiners wait for it. Otherwise they enter wherever the next step begins, which may be at
+`zero_grad()` or at the forward pass.
 """
 
 import enum
@@ -31,7 +29,7 @@ _Stack = tuple[tuple[CodeType, int], ...]
 
 
 class _Passage(enum.Enum):
-    """What the script has done since the last vote."""
+    """In which order the script has passed entrances and forward passes since the last vote."""
 
     NOTHING = enum.auto()
     # A forward pass has come first.
@@ -56,14 +54,20 @@ class Entrances:
         # How many steps each of the last iterations had.
         self._iteration_lengths: list[int] = []
         self._steps_since_entrance = 0
-        # This script has begun the current step without the entrance that its other steps have.
+        # The script's loop has an entrance, but the current step has begun somewhere else.
         self._began_mid_iteration = False
-        # The same, for the member from which this group last took the state over.
+        # The same flag of the *donor*, the member from which this group last took the state over.
         self._donor_began_mid_iteration = False
+        # How often `declines_entry` has returned True.
         self._declines = 0
 
     def is_condition(self) -> bool:
         """Return whether this call of `current_step()` is a loop's condition, and so an entrance.
+
+        A script may also call `current_step()` anywhere else, as for its log, and only the call
+        stack tells the two apart. A call before the process's first forward pass is at the top of
+        the loop, or before the loop. So its stack is recorded, and later calls with the same stack
+        count as the loop's condition.
 
         Once the step has begun at an entrance, later calls in that step do not count.
         """
@@ -105,8 +109,9 @@ class Entrances:
     def declines_entry(self) -> bool:
         """Return whether this joiner should leave the quorum again, and enter at another step.
 
-        The members may have let it in before an extra backward pass that only some steps have. Its
-        own script would then stay one pass behind theirs.
+        Suppose that only some iterations have an extra backward pass, and that the members have let
+        the joiner in just before it. The joiner's script starts at the top of its loop, so it would
+        stay one pass behind theirs. That is why it leaves if its donor was not at an entrance.
         """
         was_mid_iteration = self._donor_began_mid_iteration
         self._donor_began_mid_iteration = False
@@ -126,6 +131,7 @@ class Entrances:
         if not began_at_entrance:
             self._steps_since_entrance += 1
             return
+        # This step is the first of a new iteration. Record the length of the previous one, if any.
         if self._steps_since_entrance:
             lengths = [*self._iteration_lengths, self._steps_since_entrance]
             self._iteration_lengths = lengths[-LENGTHS_KEPT:]
@@ -147,7 +153,8 @@ class Entrances:
     def ends_iteration(self) -> bool | None:
         """Return whether the next step begins an iteration, or None if the entrances do not tell.
 
-        It is None if every step has an entrance, since a GAN may draw a batch for each optimizer.
+        They also do not tell if every step has an entrance. A GAN may draw one batch for its critic
+        and one for its generator. It then passes two entrances, but only one begins an iteration.
         """
         steps = self._steps_to_entrance
         if steps is None or self._iteration_lengths[0] == 1:

@@ -1,25 +1,22 @@
 """Splits a validation among the replica groups. It needs no step, and survives a group's death.
 
 The groups that made the last step have equal weights, and are at the same place of the script. Each
-sums the script's function `measure` over its share of the batches, and exchanges sums with each of
-the others. Two groups exchange their sums through the *store* of the lower-ranked one, a small
-server that all-gathers bytes (collectives/store.py).
+gets a *share* of the batches. An evaluation has three stages:
 
-If a group has died or times out, each of the others evaluates that share, too. So they need not
-agree on anything, and nobody waits for ever. All get the same bits, since the shares and the order
-in which they are added stay what they were.
+1. The first group sends its modules' buffers to the others (evaluation_buffers.py).
+2. Each group sums the script's function `measure` over its share, and exchanges sums with each of
+   the others. These exchanges use no process group. They go through the members' *stores*, small
+   servers that all-gather bytes (collectives/store.py).
+3. If a group has died or times out, each of the others evaluates the missing share itself. So they
+   need not agree on who has failed. All get the same bits, since neither the shares nor the order
+   in which they are added change.
 
 A group that has only run along in the last step is a *listener*, and has no share. It receives the
-sums of the others, so its script acts on the same number. A script that counts its own steps may
-call for an evaluation that the others do not make, and they would then wait for the listener in
-their next step. So the others tell the listener when they begin an evaluation. A listener that is
-not told in time steps aside.
+sums of the others, so that its script acts on the same number as theirs.
 
-Before any batch is evaluated, the first group sends its modules' buffers to the others, through the
-same stores (evaluation_buffers.py).
-
-Ranks that hold copies of the model each take a part of the batches. Rank r does all of the above
-for part r, with rank r of the other groups. At the end the ranks of each group add up their parts.
+If the ranks of a group hold copies of the model, they divide the group's share among them. Rank r
+does all of the above with rank r of the other groups, and then the ranks of each group add up their
+results. If the ranks hold parts of the model, all of them evaluate the group's whole share.
 """
 
 import contextlib
@@ -55,8 +52,8 @@ STORE_TIMEOUT_S = 10.0
 # but at least SHARE_TIMEOUT_S.
 SHARE_TIMEOUT_FACTOR = 5.0
 SHARE_TIMEOUT_S = 60.0
-# A listener steps aside if the others have not begun the evaluation after this time. The time
-# doubles whenever that happens, since their scripts may always take longer to get there.
+# A listener steps aside if the others have not begun the evaluation after this time. Their scripts
+# may simply take longer to get there, every time. So the timeout doubles with each stepping aside.
 LISTENER_TIMEOUT_S = 2.0
 # Buffers travel in pieces of this size, which a store accepts.
 PIECE_BYTES = 192 << 10
@@ -85,7 +82,8 @@ log = logging.getLogger("everstep")
 class Share(msgspec.Struct, frozen=True, array_like=True):
     """The result of one share."""
 
-    # A digest of which samples each batch of the loader has. It must be the same in all groups.
+    # A digest of which samples each batch of the loader has, or 0 if the loader does not tell. It
+    # must be the same in all groups.
     order: int
     # The shape of the sum, and its numbers. A share without a batch has none.
     shape: tuple[int, ...] = ()
@@ -163,6 +161,8 @@ class Evaluation:
         order = 0 if indices is None else xxhash.xxh3_64_intdigest(repr(indices).encode())
 
         def evaluate(number: int) -> Share:
+            # With 3 shares, share 1 has the batches 1, 4, 7, 10 and so on. If the group has 2 ranks
+            # with copies, they alternate: rank 0 takes 1, 7, ... and rank 1 takes 4, 10, ...
             first = number
             stride = self._share_count
             if self._copies is not None:
@@ -199,10 +199,14 @@ class Evaluation:
         return torch.stack(totals).sum(0)
 
     def is_first_survivor(self) -> bool | None:
-        """Return whether this is the first member that `run` has not found lost.
+        """Return whether all members before this one were lost during `run`.
 
-        Return None if this member has shared the work with nobody, and so has learned nothing. A
-        member whose share has arrived is never lost: it may have left because it has finished.
+        If so, this group becomes the main one (main_rank.py). A member is *lost* if its share is
+        missing and it is no longer alive. One that has sent its share and then left does not count
+        as lost, since it may simply have finished its script.
+
+        Return None for a listener, and for a member that has shared the work with nobody. Return
+        False if this member has left the quorum itself.
         """
         if self._share_count == 1 or self._is_listener:
             return None
@@ -214,7 +218,10 @@ class Evaluation:
     def _evaluate_and_exchange(
         self, evaluate: Callable[[int], Share], empty: Share, buffers: EvaluationBuffers
     ) -> dict[int, Share]:
-        """Evaluate this member's share. Return it, and the others' shares that arrive in time."""
+        """Evaluate this member's share. Return it, and the others' shares that arrive in time.
+
+        The keys are the members' numbers. A listener sends `empty` in place of a share.
+        """
         if len(self._members) == 1:
             return {self._own_number: evaluate(self._own_number)}
         if not self._is_listener:
@@ -224,7 +231,8 @@ class Evaluation:
         elif not self._await_beginning():
             # This listener gets no shares, so `run` evaluates all of them itself.
             return self._shares_on_all_ranks({})
-        # Ranks that each hold a part of the model have no way to agree on a retry.
+        # The loop below may evaluate the share again. Ranks that hold parts of the model would all
+        # have to do that together, and they have no way to agree on it.
         may_try_again = self._copies is not None or self._presence.group_size == 1
         shares: dict[int, Share] = {}
         # `source` is the member that sends its buffers. The loop repeats only if that one fails.
@@ -255,7 +263,10 @@ class Evaluation:
         return self._shares_on_all_ranks(shares)
 
     def _shares_on_all_ranks(self, shares: dict[int, Share]) -> dict[int, Share]:
-        """Leave out the shares that another rank lacks, if the ranks hold parts of the model."""
+        """Leave out the shares that another rank lacks, if the ranks hold parts of the model.
+
+        `run` then evaluates the same missing shares on all ranks of this group.
+        """
         missing = [number for number in range(self._share_count) if number not in shares]
         if self._copies is None:
             missing = self._missing_on_any_rank(missing)
@@ -283,8 +294,13 @@ class Evaluation:
     def _await_beginning(self) -> bool:
         """Wait as a listener until the others begin. If they do not, step aside and return False.
 
-        Only the leader steps aside, which ends the wait of its group's other ranks too. A group
-        that became whole in the last step cannot step aside, and waits as long as any member.
+        Suppose that the script counts its own steps, and evaluates at every hundredth. A restarted
+        group counts from 0 again, so it calls for an evaluation that the others do not make. It
+        would wait for their sums, while they wait for it in their next step. To detect that, the
+        others tell each listener when they begin an evaluation.
+
+        Only the leader steps aside, which ends the wait of its group's other ranks too. A listener
+        that became whole at the end of the last step cannot step aside, and waits SHARE_TIMEOUT_S.
         """
         presence = self._presence
         with presence.changed:
@@ -294,8 +310,9 @@ class Evaluation:
             timeout_s = min(timeout_s, LISTENER_TIMEOUT_S * 2**self.times_stepped_aside)
         deadline = time.monotonic() + timeout_s
         have_begun = self._exchange_bytes("begun", b"", range(self._share_count), timeout_s)
-        # `_exchange_bytes` also returns early, without a value, if the other member has announced
-        # the beginning and disconnected before this one arrived.
+        # The others announce the beginning, and disconnect without waiting for this listener. If it
+        # arrives later, `_exchange_bytes` returns at once, without a value. So a return before the
+        # deadline counts as a beginning, too.
         if have_begun or time.monotonic() < deadline:
             return True
         if may_step_aside and self._quorum is not None:
@@ -305,7 +322,10 @@ class Evaluation:
         return False
 
     def _share_buffers(self, source: int, buffers: EvaluationBuffers) -> bool:
-        """Send the buffers if this member is `source`, else receive them. False if none arrive."""
+        """Send the buffers if this member is `source`, and else receive them from `source`.
+
+        Return False if this member needs the buffers, and they have not arrived.
+        """
         if not len(buffers) or self._is_listener:
             return True
         is_source = self._own_number == source
@@ -315,6 +335,8 @@ class Evaluation:
             "digests", msgspec.msgpack.encode(own), peers, SHARE_TIMEOUT_S
         )
         for peer, answer in answers.items():
+            # Both sides have both sets of digests, so they compute the same keys and size. Each
+            # piece is one exchange, in which the receiver sends empty bytes.
             keys = differing_keys(own, msgspec.msgpack.decode(answer, type=Digests))
             size = buffers.size_of(keys)
             content = buffers.content(keys) if is_source else b""
@@ -341,7 +363,11 @@ class Evaluation:
     def _exchange_bytes(
         self, subject: str, value: bytes, peers: Iterable[int], timeout_s: float
     ) -> dict[int, bytes]:
-        """Send `value` to `peers`, and return their values that arrive within `timeout_s`."""
+        """Send `value` to `peers`, and return their values that arrive within `timeout_s`.
+
+        Each pair of members has an all-gather of its own, in the store of the one with the lower
+        number. So a member's death breaks only the exchanges that it takes part in.
+        """
         found: dict[int, bytes] = {}
         with contextlib.ExitStack() as stack:
             all_gathers = {}
@@ -383,7 +409,9 @@ class Evaluation:
     def _settle_after_failure(self) -> None:
         """Enter the new quorum if a failure has come in the middle of a step.
 
-        The member that this one waits for may be blocked until then.
+        This is called during every wait for another member. That member may be blocked in the step
+        until all members, including this one, have built the new quorum's process group. Without
+        this call, each would wait for the other.
         """
         if len(self._members) > 1 and not self._presence.replica.is_settled:
             self._settle()
@@ -416,8 +444,10 @@ class Evaluation:
     ) -> Callable[[int, float], list[bytes]]:
         """Begin an all-gather of `value` among `size` parties, in the store of the member `host`.
 
-        Return a function `finish(awaited, deadline)`. It waits for the others, and returns all
-        values in the order of their `place`, or an empty list if the all-gather has failed.
+        `place` is this party's index among them. Return a function `finish(awaited, deadline)`,
+        which waits for the other parties, and returns all values in the order of their places. It
+        returns an empty list if the all-gather fails, if the deadline passes, or if the member with
+        the number `awaited` is gone.
         """
         key = f"{_KEY_PREFIX}{self._name} {name}"
         try:
@@ -460,7 +490,8 @@ class Evaluation:
         """Return whether that member, or this one, has left the quorum."""
         with self._presence.changed:
             replica = self._presence.replica
-            # A member that has left keeps its last quorum, while the others have entered a new one.
+            # If this group has left the job on request, `quorum` is outdated: it still lists the
+            # others, who have gone on in a new quorum.
             is_drained = replica.has_left and replica.others_stay
             quorum = replica.quorum
             return is_drained or quorum is None or not quorum.is_member(self._members[number])
@@ -468,7 +499,8 @@ class Evaluation:
     def _is_alive(self, number: int) -> bool:
         """Return whether a member whose share is missing is only late.
 
-        Its store is asked too, since the lighthouse may learn of a death later, or have died too.
+        A dead member may still be in the quorum: the lighthouse may not have noticed yet, or may
+        have died too. So this also tries to connect to the member's store.
         """
         if self._is_gone(number):
             return False

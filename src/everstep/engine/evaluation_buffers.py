@@ -24,6 +24,7 @@ class EvaluationBuffers:
     """The buffers of all registered modules, including extra models such as an EMA."""
 
     def __init__(self, modules: Mapping[str, torch.nn.Module]) -> None:
+        # A buffer's *key* is a digest of its name, shape and dtype, and is the same in all groups.
         self._buffers: dict[int, torch.Tensor] = {}
         for name, module in modules.items():
             for place in buffers_of(module):
@@ -44,7 +45,8 @@ class EvaluationBuffers:
         try:
             yield
         finally:
-            # Restore in reverse. If two names share a tensor, only the first clone is the original.
+            # Two keys may share one tensor. The second clone may then have been made after the
+            # tensor was overwritten. So restore in reverse, which writes the first clone last.
             for key, original in reversed(self._originals.items()):
                 self._buffers[key].copy_(original)
 

@@ -41,7 +41,7 @@ def reporting_progress(
         outcome: RecoveryOutcome = RecoveryOutcome.FETCHING, detail: str = ""
     ) -> None:
         seconds = time.monotonic() - began_at
-        # These are the donors that the fetch has stopped using. Another thread may add to them.
+        # The donors that the fetch has stopped using are copied, since another thread may add more.
         lost = dict(fetch.lost)
         done_bytes = fetch.done_bytes
         report = msgspec.structs.replace(

@@ -4,9 +4,12 @@ That way a script never computes with untrained weights, and the members need no
 that serves the state is the *donor*. Since it keeps training, the fetched pieces come from
 different steps. catching_up.py makes them exact later, while this group follows the steps.
 
-A script may use its model before its first step, for a rollout or an evaluation. If the job is
-running when the Manager starts, the first forward pass of any registered module therefore waits for
-the weights. The group does not join at that point, since its script may have more to register.
+The fetch happens at whichever of these comes first:
+
+- The first forward pass of a registered module (`watch_forward_passes`). A script may use its model
+  before its first step, for a rollout or an evaluation. The group does not join at that point,
+  since its script may have more to register.
+- The beginning of the first step, just before the group joins (`before_joining`).
 """
 
 import threading
@@ -29,7 +32,8 @@ from everstep.recovery import HttpTransport
 from everstep.recovery.arrival import TensorsOfRegion
 from everstep.recovery.pieces import Pieces
 
-# A model up to this size is not fetched ahead. The members send all of it when the group enters.
+# `before_joining` does not fetch a state of up to this size. The members send all of it when the
+# group enters the quorum.
 SMALL_STATE_BYTES = 256 << 10
 # The timeout for the lighthouse to name a donor. Without an answer, the group just joins.
 ANSWER_TIMEOUT_S = 2.0
@@ -47,7 +51,8 @@ class FirstWeights:
         self._comparison = comparison
         self._hook: RemovableHandle | None = None
         self._thread = threading.current_thread()
-        # The registered modules as the hook has seen them last, and all their submodules.
+        # The registered modules as the hook has seen them last, and all their submodules. This is a
+        # cache, since the hook runs before every call of any module.
         self._modules: dict[str, torch.nn.Module] = {}
         self._submodules: set[torch.nn.Module] = set()
         self._has_tried = False
@@ -55,7 +60,8 @@ class FirstWeights:
         self.is_fetched = False
         # Some of this process's tensors have been overwritten.
         self.has_written = False
-        # Fetched values of tensors that the script has not created yet, such as an optimizer's.
+        # Fetched values of tensors that the script has not created yet, such as an optimizer's
+        # moments. They are kept, so that catching_up.py need not fetch them again at the entry.
         self.unplaced_tensors: dict[TensorsOfRegion, torch.Tensor] = {}
 
     def watch_forward_passes(self) -> None:
@@ -96,6 +102,7 @@ class FirstWeights:
 
     @untraced
     def _before_forward(self, module: torch.nn.Module, _: object) -> None:
+        """Fetch the weights if the training thread calls a registered module, or a part of one."""
         if threading.current_thread() is not self._thread:
             return
         modules = self._comparison.modules()
@@ -106,8 +113,8 @@ class FirstWeights:
             }
         if module in self._submodules:
             self.stop_watching()
-            # Save only the modules. An optimizer searches for its schedulers when it is first
-            # saved, and the script may not have created them yet.
+            # Call `state_dict()` only on the modules. An es.Optimizer searches for its schedulers
+            # at the first such call, and the script may not have created them yet.
             self._fetch(self._state.save_parts(modules))
 
     def _fetch(self, own_state: dict[str, object]) -> None:
@@ -143,8 +150,9 @@ class FirstWeights:
         fetch.start()
         try:
             while not fetch.has_ended(DONOR_CHECK_INTERVAL_S):
+                # Give up if the lighthouse no longer names this donor. If it does not answer at
+                # all, the fetch goes on.
                 if self._ask_for_donor(default=donor) != donor:
-                    # The lighthouse no longer names this donor.
                     break
         finally:
             fetch.stop()
@@ -155,6 +163,7 @@ class FirstWeights:
             # again when the group joins, after its script has registered everything.
             return not isinstance(fetch.error, StateMismatch)
         self.unplaced_tensors.update(pieces.new_regions())
+        # Call `load_state_dict()` only on the modules. The other parts get that call at the entry.
         self._state.load_parts(fetch.state, self._comparison.modules())
         self.is_fetched = True
         sent = sum(pieces.report.bytes_from.values())

@@ -3,9 +3,12 @@
 A Presence connects one process to the job (presence.py). Only the leader, rank 0, has a link to the
 lighthouse. Each follower has a *channel* to the leader instead, which has a thread of its own.
 
-The group fails as a whole (docs/protocol.md). When a rank ends without leaving, the others at once
+At the start, the leader publishes its addresses in a torch Store, such as the launcher's, and the
+followers read them there.
+
+The group fails as a whole (docs/protocol.md). When a rank crashes or is killed, the others at once
 abort their collectives and raise GroupFailed in the script. The leader closes its link, so that the
-lighthouse sees the group fail. A process whose script has not ended EXIT_GRACE_S later exits.
+lighthouse sees the group fail. If a script has not ended after EXIT_GRACE_S, its process exits.
 """
 
 import dataclasses
@@ -84,8 +87,8 @@ class RankPresence(Presence):
 
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
-    # The time that a request to leave gives the group to reach a step boundary. It is None without
-    # a request, and once the channel's thread has passed the request on.
+    # A request to leave waits here until the channel's thread feeds it to the state machine. The
+    # value is the time that the group gets to reach a step boundary. None means that none waits.
     _asked_grace_s: float | None = None
     # The address and key of the leader's `_siblings_store`, as a follower has read them last.
     _siblings_store_access: tuple[str, bytes]
@@ -134,14 +137,16 @@ class RankPresence(Presence):
     def _auth_key(self, secret: str) -> bytes:
         """Return the key that authenticates the connections among this group's ranks.
 
-        It contains the group's name, since an address may belong to another group's leader.
+        A follower may read an outdated address, at which another group's leader listens by now. The
+        key contains the group's name, so that such a connection always fails.
         """
         return b"\0".join((self.token, self._settings.replica_group_id.encode(), secret.encode()))
 
     def _locate_leader(self) -> tuple[str, int, bytes]:
         """Return the leader's host, port and key. Raises OSError until it has published them.
 
-        After a restart, the store may still have the previous leader's entry.
+        After a restart, the store may still have the previous leader's entry. So the channel calls
+        this again before each try to connect.
         """
         try:
             address, secret, store = self._store_of_ranks.get(self._leader_entry).decode().split()
@@ -194,7 +199,8 @@ class RankPresence(Presence):
     def ask_to_leave(self, grace_s: float) -> None:
         """Note the request to leave. Any thread may call this, and so may a signal handler.
 
-        The channel's thread passes the request on, at the next heartbeat of a follower.
+        This takes no lock, since a thread that a signal has interrupted may hold it. The channel's
+        thread passes the request on, at the latest when a follower sends its next heartbeat.
         """
         self._asked_grace_s = grace_s
 
@@ -249,6 +255,7 @@ class LeaderPresence(RankPresence):
     """Rank 0 of a group. It has the link to the lighthouse, and speaks for the whole group."""
 
     _channel: GroupServer | None = None
+    # The exception that has ended the script, if any. The followers are told of it.
     _ended_by: BaseException | None = None
     # The ranks exchange values through this store. `_store_of_ranks` only tells them where it is.
     _siblings_store: HostedStore | None = None
@@ -315,7 +322,7 @@ class LeaderPresence(RankPresence):
         if self._siblings_store is not None:
             self._siblings_store.close()
 
-    # ---- LeaderHandler: the channel's thread
+    # ---- what the channel calls, on its own thread (the protocol LeaderHandler)
 
     def on_rank(self, rank: int, message: ToLeader) -> None:
         if self._driver is not None:
@@ -353,7 +360,7 @@ class FollowerPresence(RankPresence):
                 f"the leader (rank 0) of this replica group was not found: {error}"
             ) from error
         self._connect_siblings(*self._siblings_store_access)
-        # A view is the leader's state, which it sends to the followers on every change.
+        # Wait for the first *view*: the leader's state, which it sends out on every change.
         if not self._wait_until(lambda: self.follower.has_view, 2 * timeout_s):
             raise GroupFailed("the leader (rank 0) of this replica group never joined the job")
 
@@ -382,10 +389,11 @@ class FollowerPresence(RankPresence):
             assert isinstance(message, ToLeader)
             self._channel.send(message)
 
-    # ---- FollowerHandler: the channel's thread
+    # ---- what the channel calls, on its own thread (the protocol FollowerHandler)
 
     def beat(self) -> tuple[RankBeat, float]:
         """Return this rank's heartbeat for the leader, and the seconds until the next one."""
+        # Without a message, this only passes on a waiting request to leave.
         self._feed_from_channel()
         return self.follower.beat(time.monotonic()), self.follower.beat_after_s
 

@@ -1,11 +1,12 @@
 """The step header: a small table that tells every member which samples each has put into the step.
 
 Each member fills its own row of a small matrix and leaves the others zero, so the sum has all rows.
-The matrix is appended to a bucket of gradients, or is a reduction of its own. To stay exact as
-floats, each integer is cut into three pieces of 21 bits, called *limbs*.
+The matrix is appended to a bucket of gradients, or is a reduction of its own. In a bucket its
+integers travel as floats, which would round a large one. So each integer is cut into three pieces
+of 21 bits, called *limbs*.
 
-Each backward pass has a header, since a script may draw a batch for each. The digest of a step's
-last header goes into the lineage (the hash chain over all committed steps). This makes the lineage
+Each backward pass has a header, since a script may draw a batch for each. A digest of the step's
+headers goes into the lineage (the hash chain over all committed steps). This makes the lineage
 depend on the samples.
 
 With a thousand members the matrix has 24,000 numbers, and every step reads it. So its bytes are
@@ -44,10 +45,11 @@ class Contribution:
     # How many batches it has drawn, and their size.
     draws: int = 0
     batch_size: int = 0
-    # The number of batches that its gradients are the sum of. With 0 they do not count.
+    # The member's weight in the average: the number of batches that its gradients are the sum of.
+    # With 0 they do not count.
     weight: int = 1
-    # With a ShardedLoader, a member reads from at most two shards of the data in a step. These say
-    # how many of the two have ended, and how many of its batches are from the second.
+    # With a ShardedLoader, a member reads from at most two shards of the data in a step. `ended` is
+    # how many of the two have ended, and `further` is how many of its batches are from the second.
     ended: int = 0
     further: int = 0
 
@@ -61,10 +63,12 @@ class Contribution:
 _INT64 = "q"
 _TYPE_CODES = {torch.float32: "f", torch.float64: "d", torch.int64: _INT64}
 _COLUMNS = len(dataclasses.fields(Contribution))
-# Column indices. The columns from _SLOTS on describe how much a member has drawn.
+# The indices of three fields of Contribution, which are the matrix's columns. The columns from
+# _SLOTS on describe how much a member has drawn.
 _SLOT = 1
 _SLOTS = 2
 _WEIGHT = 5
+# How many numbers one member's row has.
 ROW_NUMBERS = _COLUMNS * _LIMBS
 _INVALID_SUM = "the step header's sum holds numbers that no member writes"
 
@@ -117,8 +121,12 @@ class Contributions(Mapping[MemberId, Contribution]):
         """Return the first member's contribution if the step is undisturbed, and else None.
 
         In an undisturbed step all members have drawn equally often, their slots are in rank order,
-        and no slot is missing. So the first contribution describes them all. `shards` is the number
-        of ranks in each group that draw samples.
+        and no slot is missing. So the first contribution describes them all.
+
+        `shards` is the number of ranks in each group that draw samples. Each of them has a slot,
+        but a header has rows for only one rank of each group. With 3 groups of 2 such ranks there
+        are 6 slots: the header of the ranks 0 has the slots 0, 2, 4, and that of the ranks 1 has
+        1, 3, 5.
         """
         if shards not in self._common:
             self._common[shards] = self._find_common(shards) if self._members else None
@@ -142,7 +150,7 @@ class Contributions(Mapping[MemberId, Contribution]):
         # Each slot must fit into its lowest limb, the only one that is set below.
         if first.slots > _LIMB_MASK:
             return None
-        # Repeat the first row for every member, with a slot that rises by `drawing_ranks` each row.
+        # Repeat the first row for every member. The slot rises by `drawing_ranks` with each row.
         expected = row * len(self)
         expected[_SLOT * _LIMBS :: ROW_NUMBERS] = array.array(
             code, range(first.slot, first.slots, drawing_ranks)
@@ -156,6 +164,9 @@ class Contributions(Mapping[MemberId, Contribution]):
     @functools.cached_property
     def scale(self) -> float:
         """The factor that turns an average over the members into one over all their batches.
+
+        Suppose that 3 members have summed the gradients of 2, 2 and 1 batches. The reduction has
+        divided the total by 3, but there are 5 batches. So the factor is 3/5.
 
         Every step asks for it, so it uses no tensor operation.
         """
@@ -201,7 +212,9 @@ class StepHeader:
     """
 
     def __init__(self, own: Contribution, *, is_of_backward: bool = False) -> None:
+        # Whether this is the header of a backward pass, rather than of some other reduction.
         self.is_of_backward = is_of_backward
+        # This member's gradients must not count.
         self.is_weightless = own.weight == 0
         self._own_row = array.array(_INT64, _to_limbs(*own.columns))
         # This holds the matrix if the header is a reduction of its own.
