@@ -2,14 +2,14 @@
 
 Copies are given the weights of rank 0. Pipeline stages and hand-made shards can look like copies,
 and a wrong guess would overwrite their weights. So the wrapper's argument `ranks="copies"` or
-`ranks="parts"` decides. Without that argument, these rules apply:
+`ranks="parts"` decides. Without that argument, the first row that matches decides:
 
     one rank in the group                                   nothing to decide
     DTensors, FSDP or torch's DDP in the module             parts: torch averages within the group
     parameters that torch's DDP is told to ignore           unclear: they may differ on purpose
     other names or shapes on another rank                   parts
     `--replica-groups auto`                                 copies, and a warning says so
-    no torch.distributed at the first forward pass          copies: parts would need it
+    no init_process_group() before the first forward pass   copies: parts need a process group
     else                                                    unclear
 
 An unclear module is treated as parts. If its weights turn out to differ between the ranks, a
@@ -71,11 +71,11 @@ class _Held:
     """A trained module, and what is known about how the ranks hold it."""
 
     module: torch.nn.Module
-    # The holding that follows from the argument `ranks` or from the module's type, or None.
+    # What this rank can tell by itself, from the argument `ranks` or the module's type, or None.
     declared: Holding | None
     # Copies begin with the buffers of rank 0, unless the script has said otherwise.
     shares_buffers: bool = True
-    # None until the ranks have decided.
+    # The final answer, which may take a comparison with the other ranks. It is None until then.
     holding: Holding | None = None
 
     @property
@@ -99,6 +99,7 @@ class Holdings:
         # has one rank, or if the Manager is not running.
         self._copies: Copies | None = None
         self._is_one_world = False
+        # This is True as long as `_compare_unclear` may still find a reason to warn.
         self._must_compare_unclear = False
         self._commits = 0
 
@@ -106,10 +107,12 @@ class Holdings:
         """Forget earlier decisions, since the Manager starts.
 
         `siblings` is the connection to the group's other ranks, or None if there are none.
-        `is_one_world` is True if the ranks were started as by torchrun, without replica groups.
+        `is_one_world` is True if the script has passed no lighthouse, group id or group size to its
+        Manager. Only then may `ask_for_groups` have the agent divide the workers differently.
         """
         self._is_one_world = is_one_world
         self._copies = None if siblings is None else Copies(siblings, self._comparison.another())
+        # `siblings.gather` goes through a store, which serves MEMBERS_MAX ranks at most.
         self._must_compare_unclear = siblings is not None and siblings.size <= MEMBERS_MAX
         self._commits = 0
         for held in self._held.values():
@@ -123,10 +126,11 @@ class Holdings:
     ) -> None:
         """Note a module that is being wrapped. Raises ConfigError if `ranks` cannot be right.
 
-        If it is already certain that the ranks hold copies, they are made equal at once, as by
-        torch's DDP: the script may derive a target network or an average from them next.
+        If possible, this decides at once, and makes copies equal as torch's DDP does. That matters
+        if the script's next line copies the weights, for a target network or a moving average.
         """
         held = self._held[name] = _Held(module, _declared_holding(ranks, module), shares_buffers)
+        # If neither holds, the decision waits: the script may yet call init_process_group().
         if held.declared is not None or grouping() is Grouping.AUTOMATIC:
             self.copies_of(name)
 
@@ -158,7 +162,7 @@ class Holdings:
         return self.copies_of(name)
 
     def copies_of_all(self) -> Copies | None:
-        """Return the Copies if the ranks hold nothing but copies, and else None."""
+        """Return the Copies object if the ranks hold copies of every module, and else None."""
         if self._copies is None:
             return None
         self._add_registered()
@@ -168,7 +172,10 @@ class Holdings:
         return self._copies if all(decided) else None
 
     def ask_for_groups(self) -> None:
-        """Have the agent restart the workers as replica groups, if they can only hold copies."""
+        """Have the agent restart the workers as replica groups, unless they may hold parts.
+
+        If the agent does so, this call does not return (regrouping.py).
+        """
         has_parts = any(held.declared is Holding.PARTS for held in self._held.values())
         if self._is_one_world and not has_parts and not dist.is_initialized():
             start_again_as_groups()
@@ -189,7 +196,10 @@ class Holdings:
             self._compare_unclear(self._copies.siblings)
 
     def _add_registered(self) -> None:
-        """If no module is wrapped, add the registered ones: such a script averages by itself."""
+        """If the script has wrapped no module, add the modules that it has registered instead.
+
+        Such a script averages its gradients or weights by itself, with `manager.allreduce`.
+        """
         if not self._held:
             for name, module in self._comparison.modules().items():
                 self._held[name] = _Held(module, _declared_holding(None, module))
@@ -197,8 +207,8 @@ class Holdings:
     def _decide(self, name: str, held: _Held, copies: Copies) -> Holding:
         """Decide what the ranks hold of this module, and make copies equal.
 
-        This waits for the other ranks only if the module may be a copy, since the stages of a
-        pipeline get here one after another.
+        The ranks compare their shapes only if the module may be a copy. The stages of a pipeline
+        must not wait for each other here: stage 1 arrives only after stage 0 has run its pass.
         """
         if not held.looks_like_copies:
             return held.declared or Holding.UNCLEAR
@@ -233,7 +243,8 @@ class Holdings:
     def _compare_unclear(self, siblings: Siblings) -> None:
         """Warn if the unclear modules have equal shapes on all ranks, but different weights.
 
-        A rank without such a module takes part, too, since the others may have one.
+        Every rank must call this, even one without an unclear module. Another rank may have one,
+        and waits for the answers of all.
         """
         self._add_registered()
         unclear = {
@@ -247,6 +258,7 @@ class Holdings:
         )
         answers = siblings.gather(shapes + weights.to_bytes(8, "little"))
         are_shapes_equal = all(answer.startswith(shapes) for answer in answers)
+        # Different shapes prove that the ranks hold parts, so no later comparison is needed.
         self._must_compare_unclear = bool(unclear) and are_shapes_equal
         do_weights_differ = len(set(answers)) > 1
         if self._must_compare_unclear and do_weights_differ:

@@ -14,7 +14,10 @@ from everstep.recovery.sharded import is_sharded
 
 
 class FlatState:
-    """The state of a module that FSDP1 has flattened: this rank's shards, without a collective."""
+    """Saves and loads this rank's shards and buffers of a module that FSDP1 has flattened.
+
+    It is used in place of the module's own `state_dict()`, and needs no collective.
+    """
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
@@ -33,10 +36,11 @@ class FlatState:
 
 
 def parameters_in_order(module: torch.nn.Module) -> list[torch.nn.Parameter]:
-    """Return each parameter once, in the reverse of the order in which their gradients come.
+    """Return each parameter once, beginning with those whose gradients are ready last.
 
-    FSDP2 reduces all gradients of a module when the backward pass leaves that module. So the
-    outermost module's own gradients come last, even if they belong to an output layer.
+    Without FSDP2 this is the order of `module.parameters()`. FSDP2 finishes all gradients of a
+    sharded module together, when the backward pass leaves it. The pass leaves the outermost module
+    last. So that module's parameters are listed first, even those of an output layer.
     """
     # Here a unit is the parameters that one FSDP2 module reduces together. The first list takes the
     # parameters that are outside of all FSDP2 modules.
@@ -58,12 +62,15 @@ def _collect_fsdp_units(
 
 
 def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:
-    """Return whether something in the module changes gradients at the end of a backward pass.
+    """Return whether a gradient may still change after its parameter's hooks have run.
 
-    torch's DDP and FSDP1 do. FSDP2 calls a parameter's hooks when its gradient is complete. With
-    CPUOffloadPolicy, however, some versions of torch call the hooks while the gradient is still
-    being copied to the CPU.
+    If so, the Reducer must not read any gradient before the backward pass has ended.
+
+    torch's DDP and FSDP1 change the gradients at the end of the pass. FSDP2 does not, except with
+    CPUOffloadPolicy: then some versions of torch call the hooks while the gradient is still being
+    copied to the CPU.
     """
+    # Parameters on the CPU of a machine that has a GPU are taken as a sign of CPUOffloadPolicy.
     may_offload = count_fsdp2_modules(module) > 0 and torch.cuda.is_available()
     if may_offload and not all(parameter.is_cuda for parameter in module.parameters()):
         return True
@@ -106,10 +113,10 @@ def is_tensor_parallel(module: torch.nn.Module) -> bool:
 def redistribute_gradient(parameter: torch.Tensor) -> None:
     """Give a DTensor's gradient the placements that its parameter has.
 
-    With tensor parallelism each rank may hold one term of a gradient's sum, which the optimizer
-    would add up later. Here the terms are added before the average over the groups, so that `.grad`
-    means the same in all groups, including any that has not used the parameter. This is a
-    collective among the ranks of the group.
+    With tensor parallelism a gradient may be `Partial`: each rank holds one term of a sum, which
+    the optimizer would add up later. But a group that has not used the parameter receives the
+    average in a new `.grad`, which has the parameter's placements. All groups must read the average
+    alike, so the terms are added here, before it. This is a collective among the group's ranks.
     """
     gradient = parameter.grad
     if gradient is None or not is_sharded(gradient):

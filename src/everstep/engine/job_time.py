@@ -1,8 +1,11 @@
 """Adds up how the whole job has spent its time, in order to compute the goodput.
 
-The *goodput* is the fraction of the job's time that went into steps which count. The seconds come
-from this member's Stopwatch. The totals are part of the state that joiners take over and that
-checkpoints store, so they survive all restarts of the job.
+The *goodput* is the fraction of the job's time that went into training. It leaves out failures,
+waits, and the steps that a restart has lost. While only 3 of 4 groups train, a second counts as
+0.75 s.
+
+The seconds come from this member's Stopwatch. The totals are part of the state that joiners take
+over and that checkpoints store, so they survive all restarts of the job.
 """
 
 import collections
@@ -39,13 +42,16 @@ class JobTimes:
         self._publish()
 
     def step_committed(self, share: float, groups: int = 1) -> None:
-        """Add the time up to this step. It was made by `groups`, the fraction `share` of all."""
+        """Add the time up to the end of this step.
+
+        If 3 of the job's 4 groups have made the step, `groups` is 3 and `share` is 0.75.
+        """
         self._fraction_of_groups = share
         now = time.monotonic()
         if self._stopwatch is not None:
             took_s = now - self._stepped_at[-1] if self._stepped_at else 0.0
-            # `full_pace` is the job's speed with all of its groups. `after` adds this step to it,
-            # unless an earlier step was made by more groups.
+            # `full_pace` is the job's speed at its largest size so far. So `after` ignores a step
+            # that fewer groups have made.
             self._stopwatch.full_pace = self._stopwatch.full_pace.after(groups, took_s)
         self._stepped_at.append(now)
         # `began_at` is 0 until the job's first step has been added.
@@ -70,6 +76,7 @@ class JobTimes:
         return list(msgspec.structs.astuple(self._time))
 
     def load_state_dict(self, state: object) -> None:
+        """Replace the totals with the job's. This process's time so far is not added to them."""
         self._spent_at_update = self._spent_now()
         self._time = msgspec.convert(state, JobTime).taken_over(self._spent_at_update, time.time())
         # The next heartbeat must carry the loaded time, or the lighthouse would use the old value.

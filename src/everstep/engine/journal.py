@@ -32,9 +32,10 @@ class Reduction(Protocol):
         """
 
     def clear(self) -> torch.Tensor:
-        """Return the result's buffer for overwriting, e.g. with a peer's result. It is not zeroed.
+        """Return the result's buffer, for the caller to overwrite, e.g. with a peer's result.
 
-        The buffer is a new one if an abandoned operation may still write to the old one.
+        Its content is undefined. If a collective that a failure has interrupted may still write to
+        the buffer, a new buffer replaces it, and is returned.
         """
 
     def hand_over(self) -> None:
@@ -101,7 +102,7 @@ class Unit:
     """The reductions whose results the script gets at once."""
 
     reductions: list[Reduction] = dataclasses.field(default_factory=list)
-    # There is one work for each reduction that has been issued in the current quorum.
+    # The handle of each reduction that has been issued in the current quorum, in the same order.
     works: list[Work] = dataclasses.field(default_factory=list)
     # The last quorum in which the unit was issued. If it has results, they come from that quorum.
     issued_in: QuorumId | None = None
@@ -110,7 +111,8 @@ class Unit:
     # If this is set, every member's script waits for this unit before it issues a later one.
     is_awaited: bool = False
     is_released: bool = False
-    # The step can commit without this unit, and the lineage (the hash of the steps) ignores it.
+    # The step can commit without this unit, and the lineage ignores it. The broadcast of a module's
+    # buffers before a forward pass is such a unit (shared_buffers.py).
     is_optional: bool = False
 
     def release(self) -> None:
@@ -141,7 +143,10 @@ class StepJournal:
         return not self.units or self.units[-1].is_closed
 
     def has_given(self, reduction: Reduction) -> bool:
-        """Return whether the script has this result, or the reduction's step has been decided."""
+        """Return whether the script need not wait for this reduction any longer.
+
+        That is so if the script has the result, or if the reduction's step is over.
+        """
         # Once a step has committed or aborted, `clear` drops its units, so none of them is pending.
         pending = self.units[self.given :]
         return not any(each is reduction for unit in pending for each in unit.reductions)
@@ -178,6 +183,7 @@ class StepJournal:
         """Issue the reductions that are not final, and that have not been issued in this quorum."""
         pending = self.units[self.given :]
         if self.issued_in != quorum.id:
+            # The quorum is new. Drop the old quorum's handles, so that all is issued again below.
             self.issued_in = quorum.id
             for unit in pending:
                 unit.works.clear()
@@ -208,8 +214,11 @@ class StepJournal:
     def _release_before(self, position: int) -> None:
         """Release the units whose results every member's script is known to have.
 
-        The unit at `position` is complete, so every member has issued it. So every script already
-        has the last awaited unit before that position, and all earlier ones.
+        A result is kept after `hand_over`, since a member that lacks it may need a copy after a
+        failure. Now suppose that unit 0 is awaited, and that unit 1, at `position`, is complete.
+        Then every member has issued unit 1, which it did only after its script had unit 0. So
+        nobody needs unit 0 any more. In general that holds for the last awaited unit before
+        `position`, and for all earlier units.
         """
         given_everywhere = 0
         for count, unit in enumerate(self.units[:position], start=1):
@@ -223,9 +232,12 @@ class StepJournal:
     ) -> None:
         """Give each member of a new quorum the results that it lacks, bit for bit.
 
-        This member has the results of `own_units` units, and the others of `fewest` to `most`. A
-        result is broadcast by reducing its bytes with MAX, where a member that lacks it contributes
-        zeros. Raises StepInterrupted if a collective fails. The script's tensors are not touched.
+        This member has the results of the first `own_units` units. `fewest` and `most` are the
+        lowest and the highest such count among all members.
+
+        A result is broadcast by reducing its bytes with MAX. The members that have it contribute
+        equal bytes, and the others contribute zeros. The script's tensors are not touched. Raises
+        StepInterrupted if a collective fails.
         """
         for position in range(fewest, most):
             for reduction in self.units[position].reductions:
@@ -236,9 +248,10 @@ class StepJournal:
                     reduction.clear().copy_(content)
 
     def made_by(self) -> bytes:
-        """Encode, for each unit that is not optional, its quorum and its number of reductions.
+        """Return bytes that say how the step's results came about, for the lineage.
 
-        The bytes are the same on members that hold the same results.
+        For each unit that is not optional, they hold the id of the quorum that reduced it, and its
+        number of reductions. The bytes are the same on members that hold the same results.
         """
         return b"".join(
             number.to_bytes(8, "little")

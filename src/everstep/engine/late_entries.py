@@ -16,14 +16,16 @@ class LateEntries:
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
+        # The received values that wait for their entries, by `state_dict()` key.
         self._values: dict[str, object] = {}
-        # The names of the entries whose whole submodule is still missing. While there are any, this
-        # module differs from the other groups'. A missing buffer of an existing submodule is not
-        # listed. Its absence does no harm, since each group has its own buffers.
+        # The keys whose whole submodule is still missing, such as "target.weight" without `target`.
+        # While there are any, this module differs from the other groups'. A missing buffer of an
+        # existing submodule is not listed, since buffers may differ between groups anyway.
         self.lacking: list[str] = []
 
     @property
     def are_awaited(self) -> bool:
+        """Whether a value still waits for its entry, or a submodule is still missing."""
         return bool(self._values or self.lacking)
 
     def expect(self, values: Mapping[str, object]) -> None:
@@ -36,7 +38,7 @@ class LateEntries:
         for name in self._values.keys() & own.keys():
             value = self._values.pop(name)
             if isinstance(value, torch.Tensor) and value.shape == own[name].shape:
-                # Through `.data`, a graph that has saved the tensor stays valid.
+                # Autograd ignores a write to `.data`, so a graph that saved the tensor stays valid.
                 own[name].data.copy_(value)
         self.lacking = [name for name in self.lacking if not self._has_submodule(name)]
 

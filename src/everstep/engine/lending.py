@@ -1,15 +1,16 @@
 """Lets joiners read this member's live state while this member keeps training.
 
-To *lend* is to let others read the live tensors over the network. A joiner that follows the steps
-while it copies the state, a partial member, reads from one donor (core/member/partial.py). There
-are three kinds of loan, and none of them copies the state or makes the member pause:
+To *lend* is to let others read the live tensors over the network. The member that lends is the
+reader's *donor*. There are three kinds of loan. To open one, the donor neither copies its state nor
+waits for the reader.
 
     pre-join loan   for groups that have not joined yet; open as long as one of them reads
     loan of a pass  for partial members that fetch the state; open from a step's start to its vote
     loan of a vote  for partial members that verify their copy; open during the wait for the vote
 
-Only the loan of a vote is sure to show one consistent state. The readers' side is in catching_up.py
-and first_weights.py.
+Only the loan of a vote is sure to show one consistent state. During the other two the script runs,
+and may change the tensors. The readers' side is in first_weights.py for the pre-join loan, and in
+catching_up.py for the other two.
 """
 
 import enum
@@ -45,7 +46,10 @@ def pre_join_key(presence: Presence) -> str:
 
 
 def roles_of(comparison: Comparison) -> Roles:
-    """Map each tensor's address to its Role: which parameter it is for, and if it is a weight."""
+    """Return the Role of each weight and of each tensor of an optimizer's state, by its address.
+
+    A weight and its optimizer state get the same number, so that they are sent together.
+    """
     roles: dict[int, Role] = {}
 
     def add_role(tensor: object, role: Role) -> None:
@@ -69,7 +73,8 @@ def roles_of(comparison: Comparison) -> Roles:
 class Lender:
     """Makes and ends the loans of one rank. Only the training thread calls it, and it never raises.
 
-    All ranks of a group call `state_dict()` at the same points, as they do for a checkpoint.
+    To open a loan it calls the script's `state_dict()` functions, which may be collectives. So all
+    ranks of a group open their loans at the same points.
     """
 
     def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
@@ -79,7 +84,8 @@ class Lender:
         transport = presence.transport
         self._transport = transport if isinstance(transport, HttpTransport) else None
         self._pre_join_key = pre_join_key(presence)
-        # Whether a group wanted the pre-join loan at the last vote.
+        # Whether any rank of this group had `is_state_requested` at the last vote. The ranks learn
+        # this with the vote's outcome, so all of them open the pre-join loan in the same step.
         self._was_requested = False
         self._is_pre_join_loan_open = False
         # The key of the open loan of a pass or of a vote, or "" if there is none.
@@ -118,7 +124,8 @@ class Lender:
 
     def _lend_to(self, standing: Standing, begun: Beginning, moment: Moment) -> None:
         """Lend the state if this member is the donor of a partial member with this `standing`."""
-        # These ranks number the groups of the quorum, and `begun.rank` is this group's.
+        # A rank here is a group's position in the quorum, and `begun.rank` is this group's.
+        # `begun.partial` has each partial member's progress, and `begun.donors` its donor's rank.
         readers = [rank for rank, reported in begun.partial.items() if reported is standing]
         if self._transport is None or not any(begun.donors[it] == begun.rank for it in readers):
             return

@@ -79,9 +79,11 @@ class Checkpoints:
     ) -> tuple[int, dict[str, object] | None] | None:
         """Read the checkpoint that a new history begins with. Return its step and `load`'s result.
 
-        Return None if there is no checkpoint and none is expected. `is_expected` is True if
-        `lineage.step` comes from a checkpoint, and not from the script's own state. Raises
-        RecoveryFailed if this group's newest checkpoint is missing or is not of that step.
+        The history begins at `lineage.step`. `is_expected` is True if the script's own state is of
+        another step, so that a checkpoint is needed. `own` returns the script's current state.
+
+        Return None if there is no checkpoint and none is needed. Otherwise this group's newest
+        checkpoint must be that of `lineage.step`, or RecoveryFailed is raised.
         """
         newest = self.newest()
         if newest is None and not is_expected:
@@ -112,7 +114,10 @@ class Checkpoints:
         return False
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:
-        """Note a committed step. `is_first` is True in the one group that writes checkpoints."""
+        """Note a committed step. `is_first` is True in the one group that writes checkpoints.
+
+        `is_due` may be True in any group, but only that one group then sets `is_asked_for`.
+        """
 
     def save(self, state: Mapping[str, object]) -> None:
         """Write a checkpoint. Return as soon as `state` may change again."""
@@ -127,14 +132,17 @@ class Checkpoints:
 class LiveState:
     """Everything that a joiner takes over, in named parts. Only the training thread uses it.
 
-    A script may make a part while it trains, such as a new optimizer when it unfreezes layers. A
-    joiner's script makes that part during its first step, after the recovery. The new part then
-    gets the state that was recovered for it.
+    A *part* is one registered object, such as a module or an optimizer.
+
+    Suppose that a script makes a second optimizer at step 100, when it unfreezes layers. A group
+    that joins at step 500 receives that optimizer's state before its own script has made the
+    optimizer. So the received state is kept during the joiner's first step, and a part that is
+    registered meanwhile loads it *late*.
     """
 
     def __init__(self) -> None:
         self._parts: dict[str, tuple[Save, Load]] = {}
-        # The recovered state is kept until this group has made a step.
+        # The state that `load` was given. It is kept for late loads until the next vote.
         self._recovered: dict[str, object] = {}
         # These parts have yet to load `_recovered`: they were made or changed after the recovery.
         # `load_late` loads them. The dict serves as an ordered set.
@@ -148,9 +156,9 @@ class LiveState:
         self.is_from_checkpoint = False
         # Why the state could not be lent last time. The same reason is not logged again.
         self._last_refusal = ""
-        # For each module, by the name of its part: the received values of `state_dict()` entries
-        # that it does not have yet, such as a buffer that its first forward pass registers.
-        # `load_late` has nothing to do with these.
+        # `load_late` loads whole parts. These are for single entries that a wrapped module does not
+        # have yet, such as a buffer that its first forward pass registers. The module's Reducer
+        # fills them in. The keys are the names of the modules' parts.
         self.late_entries: dict[str, LateEntries] = {}
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
@@ -166,9 +174,9 @@ class LiveState:
         return any(name not in self._parts for name in self._recovered)
 
     def check_place(self, name: str, load: Load) -> None:
-        """Raise ConfigError if another object has replaced the caller as the part `name`.
+        """Raise ConfigError if another object has since been registered under the caller's `name`.
 
-        `load` is the load function that the caller has registered.
+        The caller identifies itself by `load`, the function that it has registered.
         """
         _, registered = self._parts[name]
         if registered != load:
@@ -207,7 +215,8 @@ class LiveState:
     def lend(self, make: Callable[[dict[str, object]], Snapshot] = Snapshot.lend) -> Snapshot:
         """Return a snapshot of the state for joiners, or else a refusal that says why not.
 
-        This never raises. A healthy group must not die because another group tries to join.
+        `make` turns the state into the snapshot. A refusal is a snapshot too, and holds only the
+        reason. This never raises: a healthy group must not die because another one tries to join.
         """
         try:
             return make(self.save())
@@ -276,8 +285,9 @@ class LiveState:
     def end_first_step(self, *, runs_along: bool = False) -> None:
         """Drop the recovered state. Raises ConfigError if the script has not made all its parts.
 
-        A joiner that follows the steps while it still copies the state (`runs_along`) gets no
-        error, because its script has more steps in which to make the parts.
+        The engine calls this before every vote, but only the first call after `load` has work to
+        do. A partial member (`runs_along`) gets no error, because its script has more steps in
+        which to make the parts.
         """
         self.load_late()
         unknown = [name for name in self._recovered if name not in self._parts]

@@ -21,9 +21,9 @@ def is_main_before_first_step(settings: ManagerSettings) -> bool:
 class MainRank:
     """Tracks which groups made the last step, and so whether this rank is the main one.
 
-    `is_main` changes only where a step begins or ends, and where an evaluation ends. If it followed
-    the quorum at once, the group that finishes last would become the main one as the others leave,
-    and save the model again.
+    `is_main` changes only where a step begins or ends, and where an evaluation ends. Suppose that
+    it changed with every new quorum. At the job's end the main group saves the model and leaves. A
+    slower group would then become the main one, and save the model again.
     """
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class MainRank:
         self.last_members: tuple[MemberId, ...] = ()
         # It is None before this group's first step.
         self.is_main: bool | None = None
-        # This group has lost its state since the step that `last_members` describes.
+        # This group has lost its state since its last step, so `last_members` may be out of date.
         self._is_left_out = False
 
     def step_begun(self, presence: Presence, begun: Beginning) -> None:
@@ -40,10 +40,12 @@ class MainRank:
         self.is_main = first == begun.member and _may_be_main(presence)
 
     def evaluation_ended(self, presence: Presence, is_first_survivor: bool | None) -> None:
-        """Replace a main group that was lost in the evaluation, since there may be no next step.
+        """Update `is_main` after `manager.evaluate`, in case the main group has died during it.
 
-        `is_first_survivor` says whether this is the first group that the evaluation did not lose.
-        It is None if this group shared the evaluation with no other, and so cannot know.
+        That cannot wait for the next step: the script may save its final model right away.
+
+        `is_first_survivor` says whether this is the first of the groups that have survived the
+        evaluation. It is None if this group shared the evaluation with no other, and cannot know.
         """
         if is_first_survivor is not None:
             self.is_main = is_first_survivor and _may_be_main(presence)
@@ -77,14 +79,15 @@ class MainRank:
     def participating_rank(self, presence: Presence) -> int | None:
         """Return this group's index among the members that made the last step, or None.
 
-        Groups that have left the quorum since that step are not counted.
+        Groups that have left the quorum since that step are not counted. Before the history's first
+        step, all members count. None means that this group is not among those that count.
         """
         with presence.changed:
             replica = presence.replica
             if replica.quorum is None or replica.lineage is None:
                 return None
             if _is_before_first_step(replica.lineage):
-                # A group is settled once it has passed its quorum's barrier and holds the state.
+                # A group is settled once it has entered its quorum and holds the state.
                 return replica.rank if replica.is_settled else None
             contributors = [
                 member for member in replica.quorum.member_ids if member in self.last_members
@@ -93,8 +96,8 @@ class MainRank:
 
 
 def _may_be_main(presence: Presence) -> bool:
-    # A group is *relieved* if the older members have finished the job. One of them has then saved
-    # the final model.
+    # A group that has returned after a failure is *relieved* once all members that were there
+    # before it have finished the job. One of those was the main one, and has saved the final model.
     return presence.group_rank == 0 and not presence.replica.is_relieved
 
 

@@ -1,6 +1,7 @@
 """Copies a module's buffers into one flat tensor and back, and broadcasts that to other members.
 
-shared_buffers.py decides when that happens. Nothing here makes the host wait for a device.
+The flat tensor is called a *snapshot*. shared_buffers.py decides when one is taken, sent and
+written back. Nothing here makes the host wait for a GPU.
 """
 
 import itertools
@@ -67,7 +68,8 @@ class ModuleBuffers:
         values = [local_part(getattr(place.owner, place.attribute).data) for place in self.places]
         self._layout = [(value.shape, value.dtype) for value in values]
         self._device = values[0].device if values else torch.device("cpu")
-        # The staging area is allocated only when it is needed, since it is as large as the tensors.
+        # The *staging area* is a scratch snapshot, through which all values are read and written.
+        # It is allocated only when it is needed, since it is as large as the tensors together.
         self._staging: _Staging | None = None
 
     def __len__(self) -> int:
@@ -88,7 +90,8 @@ class ModuleBuffers:
     ) -> None:
         """Copy the snapshot's values into the tensors. Skip the tensors that `skipped` names.
 
-        `unless_changed_since` is an earlier snapshot. Tensors that differ from it are skipped, too.
+        `unless_changed_since` is an earlier snapshot of these tensors. A tensor whose value has
+        changed since then is skipped, too.
         """
         tensors = self._current_tensors()
         if skipped:
@@ -104,7 +107,8 @@ class ModuleBuffers:
             flags = staging.flags_of(snapshot).tolist()
             tensors = {index: tensor for index, tensor in tensors.items() if flags[index] == 1}
         else:
-            # All of `tensors` are written. Those that must not change get their own values back.
+            # `merge` selects the tensors on the device, and the host does not learn which. So stage
+            # the current values, let `merge` replace some, and write all of them back.
             staging = self._stage(tensors)
             staging.merge(snapshot, unless_changed_since)
         copy_each(list(tensors.values()), [staging.views[index] for index in tensors])
@@ -128,13 +132,14 @@ class ModuleBuffers:
     def _stage(self, tensors: dict[int, torch.Tensor]) -> "_Staging":
         """Return the staging area, with the values of these tensors in it."""
         if self._staging is None:
+            # If a validation made it in inference mode, later training passes could not write it.
             with torch.inference_mode(mode=False):
                 self._staging = _Staging(self._layout, self._device)
         if tensors:
             copy_each([self._staging.views[index] for index in tensors], list(tensors.values()))
         return self._staging
 
-    # ---- part of the live state, so that a joiner with other buffer sizes gets a ConfigError
+    # ---- what a joiner takes over: no values, only shapes and dtypes, to check its own against
 
     def state_dict(self) -> dict[str, object]:
         """Return the dtype and shape that each buffer had when the module was wrapped."""
@@ -159,7 +164,8 @@ class _Staging:
 
     def __init__(self, layout: list[tuple[torch.Size, torch.dtype]], device: torch.device) -> None:
         # The flags come first, one byte for each tensor. Each size is rounded up to the alignment.
-        # `starts` ends with an extra entry: the total number of bytes.
+        # `starts` ends with an extra entry: the total number of bytes. For two tensors of 20 and 8
+        # bytes, `sizes` is [2, 20, 8] and `starts` is [0, 16, 48, 64].
         sizes = [len(layout), *(shape.numel() * dtype.itemsize for shape, dtype in layout)]
         padded_sizes = (size + -size % _ALIGNMENT for size in sizes)
         starts = [0, *itertools.accumulate(padded_sizes)]
@@ -194,14 +200,18 @@ class _Staging:
             upload(self.flags_of(self.flat), flags)
 
     def merge(self, snapshot: torch.Tensor, earlier: torch.Tensor | None) -> None:
-        """Copy in the tensors that `snapshot` contains, except any that differ from `earlier`.
+        """Replace the staged values with those that `snapshot` contains.
 
-        They are selected with a mask on the device. Reading the flags on the host would make the
-        host wait for the device.
+        If `earlier` is given, a tensor whose staged value differs from the one there is left alone.
+        The tensors are selected with a mask on the device. Reading the flags on the host would make
+        the host wait for the device.
         """
         is_taken = self.flags_of(snapshot) == 1
         if earlier is not None:
-            # Take a running count of the changed words, and read it at each tensor's last word.
+            # Count each tensor's changed words, without a loop. Suppose that two tensors have 2 and
+            # 4 words, and that the changed ones are [0, 0, 1, 0, 1, 0]. The running count is then
+            # [0, 0, 1, 1, 2, 2]. At the tensors' last words it is [0, 2], and each tensor's own
+            # count is its total minus that of the tensor before it.
             running_count = (self.words != self.words_of(earlier)).cumsum(0)
             last_words = self._word_counts.cumsum(0) - 1
             totals = running_count[last_words]
@@ -215,8 +225,8 @@ class Broadcast:
     """Broadcasts one member's snapshot to all members. It is a Reduction of journal.py.
 
     The broadcast is implemented as an allreduce with SUM, to which all but the source contribute
-    zeros. If no member considers itself the source, or more than one does, then the snapshot's
-    flags do not add up to 1, and `ModuleBuffers.write` writes nothing.
+    zeros. Suppose that no member considers itself the source, or that two do. Then the sum is
+    useless, but its flags are 0 or 2. `ModuleBuffers.write` writes only tensors whose flag is 1.
     """
 
     def __init__(
@@ -226,7 +236,7 @@ class Broadcast:
         receive: Callable[[torch.Tensor], object],
         what: str = "a module's values",
     ) -> None:
-        """`receive` is called with the source's snapshot, once that is final.
+        """`own` is this member's snapshot. `receive` is called with the source's, once it is final.
 
         `what` names the operation. Members compare the name to check that all issue the same one.
         """

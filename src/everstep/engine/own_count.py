@@ -1,12 +1,12 @@
 """Warns of a loop that counts its steps by itself, such as `for step in range(1000)`.
 
-Such a count starts over when the process restarts. A restarted group stops when the older groups
-finish. But if no older group is left, the restarted group trains too many steps.
+Suppose that a group restarts at step 600. Its loop counts from 0 again, and so would run until step
+1600. The group is stopped when the groups that were there before it finish, at step 1000. But if
+none of those is left, it trains too many steps.
 
 Only the script's source shows such a loop, so this module reads the call stack and the source.
-If the source cannot be read, nothing happens. Finding the loop has just two effects. A warning is
-logged. And while this group waits for the older ones, they get more time before they count as
-stuck: they may be at their final save, with this group in a step past the job's end.
+If the source cannot be read, nothing happens. Finding the loop has just two effects: a warning is
+logged, and the lighthouse is told (see `check_loop`).
 """
 
 import ast
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 _RANGE_FUNCTIONS = ("range", "trange")
 # A loop follows the job's count if its iterable or an exit condition uses one of these attributes.
 _JOB_COUNTERS = ("current_step", "step", "batches_committed")
+# Files below these folders are not the script's own: Everstep, the standard library, and packages.
 _LIBRARIES = (
     os.path.dirname(os.path.dirname(__file__)),
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib")),
@@ -47,7 +48,10 @@ class OwnCount:
         self._manager_start_places: list[_Place] = []
 
     def manager_starts(self) -> None:
-        """Record where the Manager starts. A loop around that place counts Managers, not steps."""
+        """Record the script's lines from which the Manager is started.
+
+        A loop around one of them, such as a sweep over learning rates, does not count steps.
+        """
         self._manager_start_places = list(_script_places())
 
     def follows_job(self) -> None:
@@ -66,6 +70,9 @@ class OwnCount:
                 continue
             if end := _end_of_bare_range(loop):
                 presence.log.warning(_WARNING, file, loop.lineno, step, end, end)
+                # At the job's end this group will begin one more step, and wait in it for the
+                # others, which may be busy with their final save. With this flag, the lighthouse
+                # gives them more time before it calls them stuck.
                 presence.replica.counts_by_itself = True
             # Only the outermost loop that begins after the Manager's start is inspected.
             return
@@ -105,7 +112,11 @@ def _is_within(place: _Place, file: str, loop: ast.For | ast.While) -> bool:
 
 
 def _end_of_bare_range(loop: ast.For | ast.While) -> str:
-    """Return the source of N in `for ... in range(N)`, also within tqdm or zip; else ""."""
+    """Return the source text of the loop's end if the loop counts from a fixed start, and else "".
+
+    That is "N" for `range(N)`, `range(1, N)` and `tqdm(range(N))`. It is "" for `range(start, N)`,
+    since the variable may hold the job's step.
+    """
     if isinstance(loop, ast.While) or _follows_job_count(loop):
         return ""
     for call in ast.walk(loop.iter):

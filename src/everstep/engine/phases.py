@@ -2,8 +2,7 @@
 
 The monitor runs in the agent's process, and reads this worker's heartbeats and sections from a
 *page* of shared memory (monitor/beats.py). A *section* is a named span of time. The Manager writes
-a heartbeat for each step, and opens a section of its own for each phase in which the script does
-not compute. A *mixed* section may contain any kind of work, so the monitor allows it more time.
+a heartbeat for each step. While it waits, reduces, votes or recovers, it keeps a section open.
 
 `here` is the object that writes this process's page. Only timekeeper.py, which tracks where a
 Manager's time goes, calls this module.
@@ -35,11 +34,12 @@ class Phases:
 
     def __init__(self) -> None:
         self._open_section = NO_SECTION
-        # The monitor usually learns a section's timeout from its past durations. `is_judged` says
-        # that another component judges the section: in these, the lighthouse finds a stuck group.
+        # The monitor usually learns a section's timeout from its past durations. `is_judged` turns
+        # that off. If a reduction or a vote takes too long, the lighthouse finds the stuck group.
         for name in (REDUCTION, VOTE):
             here.describe(name, waits=True, is_judged=True)
-        # WAITING also covers the wait for groups that restart, however long that takes.
+        # A *mixed* section may contain any kind of work, so the monitor allows it more time.
+        # WAITING is mixed because it also covers the wait for groups that restart.
         here.describe(WAITING, waits=True, is_mixed=True)
         here.describe(RECOVERY, is_mixed=True)
 
@@ -55,13 +55,17 @@ class Phases:
             here.end(self._open_section)
         self._open_section = NO_SECTION
         if name:
-            # Another Manager in this thread may have the section open.
+            # `start` raises ConfigError if another Manager in this thread has the section open.
             with contextlib.suppress(ConfigError):
                 here.start(name)
                 self._open_section = name
 
     def evaluate(self) -> None:
-        """Note a forward pass in eval mode. This resets the timer for time outside all sections."""
+        """Note a forward pass in eval mode, so that a long validation is not taken for a hang.
+
+        The monitor also has a timer for the time outside all sections. This brief section resets
+        that timer.
+        """
         with here.section(EVALUATION):
             here.heartbeat()
 

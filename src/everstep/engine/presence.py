@@ -107,8 +107,8 @@ log = logging.getLogger("everstep")
 # When the lighthouse ends a stuck process, a script that is handling an exception gets this long
 # to clean up.
 CLEANUP_GRACE_S = 30.0
-# Any other stuck process exits after this time at the latest. The limit is needed because printing
-# its stacks blocks if nobody reads stderr.
+# Any other stuck process prints its stacks and exits. Printing blocks if nobody reads stderr, so
+# the process exits after this time at the latest.
 STUCK_EXIT_TIMEOUT_S = 3.0
 # The link enforces the connect timeout itself. `_start` waits this much longer for the link.
 CONNECT_MARGIN_S = 10.0
@@ -142,8 +142,8 @@ class Presence:
         # This rank's number within its replica group, and the number of ranks in the group.
         self.group_rank = settings.group.rank
         self.group_size = settings.group.size
-        # In a quorum, the ranks numbered r in all groups form one process group. This prefix keeps
-        # the process groups of different r apart.
+        # In a quorum, rank 0 of all groups forms one process group, rank 1 another, and so on. They
+        # all meet in one store, where this prefix keeps their keys apart.
         self.rank_prefix = f"rank{self.group_rank}" if self.group_rank > 0 else ""
         # The agent's name for this process, or "" without an agent. It includes the process id,
         # because a child that has inherited the environment is another process.
@@ -159,7 +159,7 @@ class Presence:
             drain_grace_s=settings.drain_grace_s,
         )
         self.log = JobLog(log, self._log_context)
-        # The settings allow an empty token on loopback only.
+        # The job's shared secret, which authenticates connections. It may be empty on loopback.
         self.token = settings.token or b""
         # This file tells the agent about the script's progress, and how the script has ended.
         self.steps_file = StepsFile(settings.steps_file)
@@ -167,25 +167,31 @@ class Presence:
         # This is the machine's lock. It is notified whenever the machine may have changed.
         self.changed = threading.Condition(threading.RLock())
         self._replica: Replica | Follower | None = None
+        # The driver calls the machine under the lock, and passes its effects to `_perform`.
         self._driver: Driver[Any] | None = None
+        # This is the link. It stays None without a lighthouse, and in a follower.
         self._client: LinkClient[ToMember] | None = None
         self._path_watch = PathWatch(self._describe_wait, self._report_unreachable)
 
-        # These connect this rank with the same rank of the other groups. `group` is a process
-        # group, not the replica group. `_open_servers` replaces it once the host is known.
+        # `group` and `transport` connect this rank with the same rank of the other groups. `group`
+        # is a process group, not the replica group. `_open_servers` replaces it once the host is
+        # known. `transport` carries the live state to and from joiners.
         self.group = ProcessGroupWithVotes(GlooProcessGroup())
         self.transport = transport_for(settings.recovery_transport)
+        # Each member hosts a store. A quorum's members find each other in one of those.
         self._store: HostedStore | None = None
         # The address of a follower's recovery transport. The leader's address is in the quorum.
         self.recovery_address = ""
         # The other ranks of this replica group, if it has several.
         self.siblings: Siblings | None = None
 
-        # The fetch that is under way, and the newest quorum whose collectives were aborted.
+        # The fetch of another member's state that is under way. An abort of the collectives ends it
+        # too. `_severed` is the newest quorum whose collectives were aborted.
         self._current_fetch: Fetching | None = None
         self._severed: QuorumId | None = None
         self._open_round: _OpenRound | None = None
-        # The incarnation as which this process has last contributed to a step.
+        # This group's name and incarnation at the last step that it has contributed to. With it,
+        # `log_if_back` logs only once for each incarnation.
         self._contributed_as: MemberId | None = None
         # This error has ended the process's part in the job. `check` raises it.
         self._error: Exception | None = None
@@ -283,8 +289,8 @@ class Presence:
         goodbye = None
         with self.changed:
             is_departing = self.replica.is_departing
-        # If the group was asked to leave, the training is not finished, even if `error` is None.
-        # It can be None then if the script uses `Manager.leave_with_script`.
+        # A group that was asked to leave has not finished the training. `error` does not always
+        # show that: with `Manager.leave_with_script` it is None even after GroupDrained.
         if is_departing:
             self.steps_file.depart()
         elif error is None:
@@ -293,15 +299,16 @@ class Presence:
             if error is None:
                 self._leave(DONE)
             elif isinstance(error, KeyboardInterrupt | ReplicasDiffer) or not is_failure(error):
-                # The script was ended on purpose, whatever its exit code, so it leaves gracefully.
+                # Ctrl-C, ReplicasDiffer and sys.exit(0) end the script on purpose. They are not
+                # reported as a failure of this group.
                 self._leave(type(error).__name__)
             else:
                 detail = f"{type(error).__name__}: {error}"
                 goodbye = Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True)
         finally:
             if error is not None:
-                # Record the error before other processes fail because of it, so that it counts as
-                # the cause of their errors.
+                # Closing the connections below may make other processes fail too. The agent takes
+                # the error that was written first for the cause, so write this one now.
                 write_error(error, error.__traceback__)
             self.timekeeper.end()
             if self._client is not None:
@@ -339,7 +346,10 @@ class Presence:
             self.is_leave_requested = True
 
     def run(self, call: Callable[[float], list[Effect]]) -> None:
-        """Run `call(now)` under the machine's lock, and perform the effects that it returns."""
+        """Run `call(now)` under the machine's lock, and perform the effects that it returns.
+
+        Use this in place of `feed` to call a method of the machine that has no event.
+        """
         assert self._driver is not None
         self._driver.run(call)
 
@@ -353,6 +363,7 @@ class Presence:
                     if self._client is not None:
                         self._client.send(message)
                 case Sever(up_to):
+                    # Abort the collectives of the quorum `up_to`, and of all older ones.
                     self._severed = up_to
                     self.group.abort(up_to)
                     if self._current_fetch is not None:
@@ -509,9 +520,9 @@ class Presence:
     def on_message(self, message: ToMember) -> None:
         assert self._driver is not None
         if isinstance(message, Notice) and self.replica.member in message.victims:
-            # The lighthouse is evicting this member, perhaps because it looks stuck. A script also
-            # looks stuck if it spends long in an exception handler inside the Manager's block.
-            # Record that exception, so that the agent gives the script time to clean up.
+            # The lighthouse may evict this member, perhaps because it looks stuck. But the script
+            # may only be busy in an `except` or `finally` inside the Manager's block. If it is,
+            # record that exception, so that the agent gives the script time to clean up.
             error = handled_error()
             write_error(error, error.__traceback__ if error is not None else None)
         self._driver.receive(message)

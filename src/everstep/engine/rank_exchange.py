@@ -13,17 +13,17 @@ WARN_AFTER_S = 30.0
 class RankExchange:
     """Gathers values among the ranks of this group, also while the group is entering a quorum.
 
-    In general that could deadlock: one rank would wait here, while another waits for it to enter
-    the quorum. It is safe while the job resumes from a checkpoint: no rank gets into the quorum
-    before all ranks have read their checkpoint, and a waiting rank gives up if the group is
-    evicted.
+    siblings.py forbids that in general: rank 0 could wait here for rank 1, while rank 1 waits for
+    rank 0 to enter the quorum. But it is safe while the job resumes from a checkpoint. Then no rank
+    enters the quorum before all ranks have read their checkpoint. And if the group is evicted
+    meanwhile, a rank that waits here gives up.
     """
 
     def __init__(self, presence: Presence) -> None:
         self._presence = presence
 
     def exchange(self, name: str, value: bytes) -> list[bytes]:
-        """Return the `value` of every rank. `name` must not have been used before.
+        """Return the `value` of every rank. All pass the same `name`, and a new one in each call.
 
         Raises GroupFailed if a rank is lost or does not answer within WAIT_MAX_S, and
         StepInterrupted if the group is evicted meanwhile.
@@ -64,4 +64,7 @@ class RankExchange:
 
 
 class _Interrupted(Exception):
-    """Used in place of StepInterrupted, which `Siblings.gather` would mistake for a lost rank."""
+    """Carries an eviction out of `Siblings.gather`.
+
+    StepInterrupted cannot do that: `gather` would take it for a lost rank, and raise GroupFailed.
+    """

@@ -1,12 +1,14 @@
 """Brings a rank into a new quorum, and transfers the training state from members to joiners.
 
 To *settle* is to build the quorum's process group (`presence.group`) and exchange claims, in which
-each member says which state it has. The donors then *lend* their state: they let the joiners read
-the live tensors, without a copy. A history's first members get the state from a checkpoint instead,
-so reading and writing checkpoints is set off here too.
+each member says which state it has. Some members, the *donors*, then *lend* their state: they let
+the joiners read the live tensors, without a copy. A history's first members may get the state from
+a checkpoint instead, so this file also triggers the reading and writing of checkpoints.
 
 The member's state machine (`presence.replica`) decides what is due, and the Stepper then calls
 `Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.
+
+"This rank" is this process. But a variable named `rank` is a group's position in the quorum.
 """
 
 import contextlib
@@ -85,7 +87,8 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
     # This rank's checkpoint folder, and the name that the job has in its checkpoints.
     saves_to: str = ""
     saved_job: str = ""
-    # Release 0.2 does not warm its process group up. Members warm up only if all of them can.
+    # Whether this rank can call `warm_up`, which opens NCCL's connections in advance. All members
+    # must call that or none, and a member of release 0.2 never does.
     warms_up: bool = False
 
 
@@ -140,15 +143,17 @@ class Recovery:
         # follow the steps as a partial member (running_along.py).
         self._runs_along = False
         self._retry_pause_s = RETRY_PAUSE_MIN_S
-        # The state is *torn* once a fetch has written into this member's own tensors, or a partial
-        # member has loaded its unproven state. It stays so until this rank holds a whole state.
+        # A *torn* state is neither this rank's old state nor surely the job's, so no history may
+        # begin with it. The state is torn once a fetch has written into this rank's own tensors, or
+        # a partial member has loaded its unproven state. It stays so until it is whole again.
         self._is_torn = False
         # The machine's `evictions` counts how often the group has lost its state. This was the
-        # count when this rank last got a state to train with, or None if it never has.
+        # count when this rank last got a state to train with, or None if it never has. That state
+        # is valid as long as the two counts are equal.
         self._evictions_at_load: int | None = None
         # The step of the state that the script has made, or loaded by itself.
         self._scripts_step = presence.replica.config.start_step
-        # The step of the checkpoint that was read. It is reset to None once the machine knows it.
+        # The step of the checkpoint that was read, until `_confirm_start_step` has confirmed it.
         self._checkpoint_step: int | None = None
         self._is_state_checked = False
         # The steps that this rank has seen commit. All ranks of a group count alike.
@@ -185,13 +190,13 @@ class Recovery:
         # Before this group joined, it may have fetched weights from the running job straight into
         # its tensors (first_weights.py).
         self._is_torn |= self.catch_up.first_weights.has_written
-        # A state that this rank has loaded is valid until the group's next eviction.
         holds_state = self._evictions_at_load == evictions
         if not holds_state:
+            # The machine claims a state that this rank has not loaded, so a history begins here.
             self._checkpoint_step = None
             with self._presence.timekeeper.section("checkpoint"):
                 self._read_checkpoint(lineage)
-            # An exchange among the group's ranks leaves this thread marked as computing.
+            # To read a checkpoint the ranks exchange values, which marks this thread as COMPUTING.
             self._presence.timekeeper.mark(Activity.WAITING)
         self._evictions_at_load = evictions
         if self._is_torn:
@@ -226,21 +231,23 @@ class Recovery:
     def _confirm_start_step(self, lineage: Lineage) -> bool:
         """Return whether `lineage` is at the loaded checkpoint's step. If not, tell the machine.
 
-        The steps differ if the newest checkpoint was damaged, and an older one was read. The other
-        groups take the step from this group's claim, so only this group's machine must be told. That
-        is the leader's task, and a follower always gets True.
+        Suppose that the history was to begin at step 200, but that checkpoint is damaged, and the
+        one of step 100 was read. Then this tells the machine "100", and returns False. `settle`
+        returns early, and the machine asks for it again with a corrected claim. The other groups
+        learn the step from that claim.
+
+        Only the leader tells the machine, so a follower always gets True.
         """
         presence = self._presence
         step = self._checkpoint_step
         if step is None or step == lineage.step or presence.group_rank > 0:
             self._checkpoint_step = None
             return True
-        # `_checkpoint_step` is kept, since the machine may have to be told in a later call.
         with presence.changed:
-            # During a failure round the member has reported its step to the lighthouse, and that
-            # step must not change until the round has ended.
+            # In a failure round the machine is *frozen*: it has reported its step to the
+            # lighthouse, and must not change it. So `_checkpoint_step` is kept for a later call.
             if not presence.replica.is_frozen and presence.replica.lineage == lineage:
-                # Repeating this event tells the machine the step of the checkpoint that was read.
+                # The machine has had this event before. A second one only changes its start step.
                 presence.feed(ReadyToJoin(step))
         return False
 
@@ -265,8 +272,8 @@ class Recovery:
             return
         group = presence.group
         if self._quorum is not None and round_ != self._round:
-            # There has been a failure round. If its Notice has not aborted the old quorum's
-            # collectives, other members may still wait in one of them for this member.
+            # There has been a failure round. Its Notice usually aborts the old quorum's
+            # collectives. If it has not, others may still wait for this member in one of them.
             group.abort(self._quorum.id)
         self._round = round_
         membership = Membership(
@@ -305,6 +312,7 @@ class Recovery:
         presence.feed(BarrierEnded(quorum.id, tuple(each.claim for each in claims)))
         plan = self._await_plan(quorum)
         if plan is not None:
+            # Every member has used the new process group, so the old ones can be closed.
             group.release_previous()
             # The keys of `source_of` are the ranks of the members that must fetch the state.
             has_joiners = bool(plan.source_of)
@@ -323,6 +331,7 @@ class Recovery:
     def _await_plan(self, quorum: Quorum) -> RecoveryPlan | None:
         """Wait until every rank of this group has exchanged its claims, and return the plan.
 
+        The machine computes the plan from the claims. It says who fetches the state from whom.
         Return None if a failure or another quorum has come in between.
         """
         presence = self._presence
@@ -358,8 +367,9 @@ class Recovery:
     def _wait_in_transfer_barrier(self) -> None:
         """Wait in the barrier at which donors and joiners meet after the transfers.
 
-        With `aborts_on_notice` the barrier needs no timeout: if a member dies, the lighthouse's
-        Notice of that failure aborts the barrier.
+        A transfer may take any time, so the barrier is *patient*: it has no timeout. If a member
+        dies, the lighthouse's Notice of that failure aborts the barrier. Only if `aborts_on_notice`
+        is turned off does the barrier have a timeout.
         """
         self._presence.group.meet(is_patient=self._presence.replica.config.aborts_on_notice)
 
@@ -402,7 +412,7 @@ class Recovery:
         """Return the snapshot to lend.
 
         If the state cannot be lent, this returns a refusal for the joiner, and this rank trains on.
-        But if the history has no step yet, the error is raised instead.
+        But before the history's first step there is no training to lose, and the error is raised.
         """
         lineage = plan.lineage
         if joiner in plan.partial:
@@ -429,6 +439,7 @@ class Recovery:
             else:
                 self._fetch_whole(move)
         except NotLent as error:
+            # The donor has sent a refusal in place of its state.
             presence.feed(StepAside(quorum_id, Setback.NOT_LENT, str(error)))
             return
         except StepInterrupted:
@@ -447,6 +458,7 @@ class Recovery:
             return
         self._retry_pause_s = RETRY_PAUSE_MIN_S
         if presence.group_size > 1:
+            # Once every rank has reported this, the machine has them all call `apply`.
             presence.feed(StateRecovered(quorum_id))
             return
         with reporting_failure(presence, quorum_id):
@@ -464,7 +476,8 @@ class Recovery:
 
     def _fetch_whole(self, move: Recover) -> None:
         """Fetch the state from the donors, verify it, and keep it for `_load_fetched`."""
-        # Free the values that were fetched before the join for tensors that did not exist yet.
+        # first_weights.py may hold values for tensors that the script has not made yet. This fetch
+        # brings all values again, so free that memory.
         self.catch_up.first_weights.unplaced_tensors = {}
         presence = self._presence
         started_at = time.monotonic()
@@ -502,7 +515,8 @@ class Recovery:
 
         - The group has other ranks, and all must apply their parts together.
         - The group was evicted. Its state was the job's once, and may be the last one left.
-        - The history has just begun. If its founder dies, the others become founders.
+        - The history has just begun. If the donor dies, this group may have to begin the history
+          from its own initial state.
         """
         replica = self._presence.replica
         has_just_begun = move.lineage.step <= replica.config.start_step
@@ -515,7 +529,8 @@ class Recovery:
     def apply(self) -> None:
         """Apply the fetched state, now that every rank of this group has its part.
 
-        From here on the group holds the state, whatever becomes of the donors.
+        The machine already counts the group as holding the state. So the state is loaded even if
+        the barrier fails, as when a donor dies.
         """
         assert self._quorum is not None
         with reporting_failure(self._presence, self._quorum.id):

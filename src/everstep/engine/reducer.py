@@ -4,7 +4,8 @@
     a gradient is ready         each bucket that is complete now is reduced
     the backward pass ends      the rest is reduced, and all results are waited for
 
-train/ddp.py makes one Reducer for each module that a script wraps.
+As in torch's DDP, a *bucket* is a set of parameters whose gradients are reduced together
+(buckets.py). train/ddp.py makes one Reducer for each module that a script wraps.
 """
 
 import operator
@@ -77,7 +78,10 @@ class Reducer:
     def __init__(
         self, engine: Engine, module: torch.nn.Module, name: str, *, init_sync: bool = True
     ) -> None:
-        """Without `init_sync`, a module that is wrapped while the job runs keeps its weights."""
+        """`init_sync` matters only for a module that is wrapped after the first step has begun.
+
+        If it is True, all groups take the first member's weights. Otherwise each keeps its own.
+        """
         self._name = name
         self._engine = engine
         self._module = module
@@ -99,8 +103,8 @@ class Reducer:
         # True under accelerate, where the script never sees the wrapper. A call of the module then
         # counts as a call of the wrapper.
         self.is_wrapper_hidden = False
-        # The `state_dict` keys that are only in this module, or only in the job's state. The list
-        # is filled only if the module has a key that the job's state lacks.
+        # train/ddp.py cannot load the job's state if this module has a `state_dict` key that the
+        # state lacks. It then lists here all keys that only one of the two has.
         self.differing: list[str] = []
         # This keeps the values that a joiner has received for buffers and submodules which its
         # script has not created yet.
@@ -124,12 +128,13 @@ class Reducer:
         # The ids of the backward passes that will call `_pass_ended`.
         self._passes_with_callback: set[int] = set()
 
-        # To overlap is to reduce buckets while the backward pass still runs. That is ruled out if
-        # torch's DDP or FSDP1 within the module changes the gradients at the end of the pass, or
-        # once autograd has written a gradient twice in one pass.
+        # To *overlap* is to reduce buckets while the backward pass still runs. That is safe only if
+        # a gradient is final when its hook runs. It is not final if torch's DDP or FSDP1 changes it
+        # at the end of the pass, or if autograd adds to it twice in one pass.
         self._may_overlap = not changes_gradients_at_the_end(module)
-        # Even where it may, the first pass does not overlap: it looks for such gradients. Nor does
-        # any pass with several wrapped modules, since members may complete buckets in other orders.
+        # Whether the next pass does overlap. The first pass never does: it shows whether autograd
+        # adds to a gradient twice. And no pass does if the script has wrapped several modules,
+        # since each member might complete the modules' buckets in a different order.
         self._overlaps = False
 
         self._install_hooks()
@@ -142,6 +147,7 @@ class Reducer:
             earlier.remove_hooks()
         _reducers[module] = weakref.ref(self)
 
+        # This call hooks the parameters that are trained.
         self._buckets()
         # With FSDP1, autograd may give a gradient to the flat parameters alone.
         for flat in flat_parameters(module):
@@ -175,8 +181,8 @@ class Reducer:
         if id(parameter) in self._hooked_ids:
             return
         self._hooked_ids.add(id(parameter))
-        # Python does not find cycles that lead through a tensor's hooks. With a strong reference
-        # the module would never be freed.
+        # A strong reference would make a cycle: reducer, parameter, hook, reducer. Python's garbage
+        # collector does not see through a tensor's hooks, so the module would never be freed.
         reducer = weakref.ref(self)
 
         def accumulated(tensor: torch.Tensor) -> None:
@@ -197,7 +203,8 @@ class Reducer:
                     "module first"
                 )
         if self.differing:
-            # The script may have changed the module since, so have the job's state loaded again.
+            # The job's state did not fit the module. The script may have changed the module since,
+            # as by pruning. So the engine tries the load again below, which updates `differing`.
             self._engine.live_state.load_again(self._name)
         if self._engine.is_between_steps and not torch.compiler.is_compiling():
             # torch.func may have replaced the parameters with stand-ins. Beginning a step may send,
@@ -222,9 +229,11 @@ class Reducer:
         if not self._are_weights_shared:
             self._are_weights_shared = True
             self._share_initial_values()
+        # Hook any parameters that the script has unfrozen since the last pass.
         self._buckets()
         if self._pass is not None and not self._pass.launched:
-            # The last backward pass has raised an exception, and so has never ended.
+            # A backward pass that raises an exception never ends. If it has launched no bucket, it
+            # can be forgotten. Otherwise it stays open, and its other buckets are reduced later.
             self._pass = None
         if self._module.training:
             self._engine.note_forward()
@@ -255,6 +264,7 @@ class Reducer:
 
     @untraced
     def _before_module_is_called(self) -> None:
+        """Prepare the buffers for a call of the module itself, from the wrapper or the script."""
         if not _is_scripts_own_pass():
             return
         if self.is_wrapper_hidden:
@@ -269,7 +279,7 @@ class Reducer:
 
     def _find_copies(self) -> None:
         """Find out whether the other ranks of this group hold copies of the module."""
-        # The Copies are closed when the Manager ends, so look again after it has been restarted.
+        # Look only once, unless the Manager has been restarted: its end has closed the old Copies.
         if self._has_looked_for_copies and (self._copies is None or self._copies.is_open):
             return
         self._has_looked_for_copies = True
@@ -308,7 +318,8 @@ class Reducer:
     def average(self) -> None:
         """Average the gradients, unless a backward pass has done so in this step.
 
-        A member without a backward pass must still issue and wait for what the others issue.
+        This is called before the vote. A member whose script has made no backward pass, or whose
+        pass has raised an exception, must still issue the same reductions as the others.
         """
         if self.passes == 0 or self._pass is not None:
             self.make_pass()
@@ -354,6 +365,8 @@ class Reducer:
             self._pass = _BackwardPass(self._buckets())
         backward = self._pass
         if id(parameter) in backward.arrived:
+            # Autograd has added to this gradient a second time. A bucket that is launched may hold
+            # the incomplete value. In that case `report_error` makes this group vote no.
             self._may_overlap = False
             if backward.launched:
                 why = (
@@ -385,6 +398,7 @@ class Reducer:
             queue_backward_callback(self._outermost_pass_ended)
             return
 
+        # The enclosing node's hook runs within the outer pass, and so can queue a callback there.
         def after(*_: object) -> None:
             handle.remove()
             self._queue_end_callback()
@@ -394,6 +408,7 @@ class Reducer:
     def _outermost_pass_ended(self) -> None:
         self._passes_with_callback.clear()
         # `accumulated` is the number of batches that `sampler.steps()` has handed out in this step.
+        # Under `steps()` only the last batch's pass is reduced, so a second such pass is a mistake.
         if self.passes and self._engine.step_so_far.accumulated:
             raise ConfigError(
                 "the gradients of this step are averaged already: with steps(), call backward() "
@@ -456,10 +471,11 @@ def _is_scripts_own_pass() -> bool:
 
 
 class BeforeForward:
-    """The module's forward hook. It calls `begin` before each pass that may be trained on.
+    """The module's forward pre-hook. It calls `begin` before each pass with gradients enabled.
 
-    The hook also reports passes in eval mode to the engine. In a deep copy of the module, such as
-    an average of the weights, it only reports those passes. In an unpickled module it does nothing.
+    The hook also reports passes in eval mode to the engine. torch copies hooks along with their
+    module, but a copy must not begin steps. So in a deep copy, such as an average of the weights,
+    the hook only reports passes in eval mode. In an unpickled module it does nothing.
     """
 
     def __init__(

@@ -8,11 +8,12 @@ rates from 1e-2 to 1e-6. After n steps no element differed by more than
 
 where eps is the machine epsilon of the parameter's dtype.
 
-With gradients that were not averaged, float32 weights differed by more than 100 times that bound,
-except where updates are almost too small to change a parameter. In bfloat16, rounding and a missing
-average cause differences of the same size, so the weights alone cannot tell the two apart. But
-averaged gradients are equal, and unaveraged ones differ in the first digit. So a difference counts
-as rounding only if the members' gradients, if there are any, agree as well.
+A real mistake, such as gradients that are not averaged, must not pass for rounding. In float32 that
+mistake gave differences of more than 100 times the bound, unless the updates were almost too small
+to change a parameter. But in bfloat16 it gives differences of the same size as rounding does.
+
+The gradients tell the two apart: averaged ones are equal, and unaveraged ones differ in the first
+digit. So if the members have gradients, these must agree too.
 """
 
 import math
@@ -68,8 +69,11 @@ def _gradients_agree(group: ProcessGroupWithVotes, gradient: Tensor) -> bool:
 def _spread(group: ProcessGroupWithVotes, values: Tensor) -> tuple[float, float]:
     """Return the largest difference of any element between members, and the largest magnitude.
 
-    Both are exact, and so the same on all members. An infinity or NaN is as far as can be from any
-    finite number. It does not count for the magnitude, where it would excuse every difference.
+    Both come from an allreduce with MAX, which does not round, so all members get the same numbers.
+
+    An infinity or NaN on one member, against a finite number on another, counts as a huge
+    difference. But it is left out of the magnitude. The callers' tolerance grows with the
+    magnitude, and would otherwise allow any difference.
     """
     # `nan_to_num` turns NaN and infinity into this number, and minus infinity into its negative.
     stand_in = torch.finfo(torch.float64).max
@@ -79,11 +83,12 @@ def _spread(group: ProcessGroupWithVotes, values: Tensor) -> tuple[float, float]
     found = []
     for chunk in torch.split(values.reshape(-1), CHUNK_ELEMENTS):
         numbers = torch.nan_to_num(chunk.double(), nan=stand_in)
-        # One MAX gives both each element's highest and its lowest value.
+        # The MAX of -x is minus the MIN of x. So one allreduce gives each element's highest and
+        # lowest value, and the sum of the two halves is their difference.
         extremes = torch.cat([numbers, -numbers])
         group.allreduce(extremes, ReduceOp.MAX).wait()
         highest, lowest_negated = extremes.chunk(2)
-        # A negative stand-in may stay, since it is never the maximum.
+        # `finite.max()` is the largest magnitude. -stand_in needs no mask: it is never the maximum.
         finite = extremes.masked_fill(extremes == stand_in, 0.0)
         found.append(torch.stack([(highest + lowest_negated).max(), finite.max()]))
     spread, largest = torch.stack(found).amax(0).tolist()

@@ -6,6 +6,8 @@ The members that have the state are *whole* (core/member/partial.py).
 The Stepper calls this at the beginning of a step, before its vote, and at its end. At these points
 a whole member offers its state for reading (lending.py), and a partial member copies or checks the
 state of one of them, its donor (catching_up.py). docs/protocol.md has the rules, P1 to P7.
+
+A partial member's *standing* is its progress: ENTERED, FETCHING, CHECKING, and at last WHOLE.
 """
 
 from typing import NoReturn
@@ -40,12 +42,14 @@ class RunningAlong:
         self._recovery = recovery
         self._lender = recovery.lender
         self._catch_up = recovery.catch_up
-        # The current step if its quorum has partial members, and else None. Its `partial` maps the
-        # partial members' ranks to their standings. Its `is_partial` is about this group.
+        # The current step if its quorum has partial members, and else None. `_begun.partial` maps
+        # the ranks of all partial members to their standings. `_begun.is_partial` says whether this
+        # group is one of them.
         self._begun: Beginning | None = None
-        # `_end_copying` runs at most once per step.
+        # `before_vote` may be called several times in a step, but `_end_copying` must run once.
         self._has_ended_copying = False
-        # True if the members have issued different collectives since this group began to run along.
+        # This group has been partial in a step in which the members issued different collectives.
+        # It is reset when the group becomes whole. `Stepper._give_up_optional` reads it.
         self.has_differed = False
 
     @property
@@ -96,8 +100,9 @@ class RunningAlong:
             self._lender.at_vote(begun)
         if Standing.CHECKING not in begun.partial.values():
             return
-        # A donor whose script is not at the end of the step would never lend its state. This empty
-        # collective detects that at once, since members compare the names of their collectives.
+        # A check waits for the loan that the donor opens at its own vote. Suppose that the donor's
+        # script issues another reduction instead. Then each would wait for the other. So all first
+        # issue this empty collective, which raises at once if a member issues something else.
         self._presence.group.least(END_OF_STEP, ())
         if begun.partial.get(begun.rank) is Standing.CHECKING:
             self._catch_up.check(begun, self._donor_address(begun))
@@ -126,7 +131,8 @@ class RunningAlong:
         All members call this after they have issued different collectives. `operation` names the
         one that this member has issued.
 
-        Always raises StepInterrupted. A mismatch between whole members is found in the next quorum.
+        This always raises StepInterrupted, and a failure round follows. If it is whole members that
+        differ, they find that out again in the next quorum, which has no partial members.
         """
         begun = self._begun
         assert begun is not None
@@ -146,9 +152,10 @@ class RunningAlong:
                 )
                 self.step_aside(detail)
                 raise StepInterrupted("this group steps aside")
-        # The partial member that steps aside requests a failure round, which aborts this barrier.
-        # The others wait here so that it has time to count its setback, and so that the round names
-        # the true cause. `is_patient=False` gives the barrier a timeout.
+        # Suppose that the other members raised at once. Their failure round could begin before the
+        # partial member has stepped aside. Its setback would not be counted, and the round would
+        # name the wrong cause. So they wait in this barrier, until the round that the partial
+        # member requests aborts it. `is_patient=False` gives the barrier a timeout.
         group.meet(is_patient=False)
         raise StepInterrupted("the scripts of the replica groups differ")
 

@@ -23,6 +23,7 @@ class SameBatches:
         self._warn = warn
         self._equal_steps = 0
         self._before_average: dict[torch.Tensor, torch.Tensor] = {}
+        # This is set after the warning, or once an average has differed. The caller then stops.
         self.is_done = False
 
     def remember(self, parameters: Iterable[torch.Tensor]) -> None:

@@ -1,10 +1,12 @@
 """Lets each sampler or loader of a script (each *source*) learn what all members have drawn.
 
 Members report their samples in the *step header* (header.py), a small matrix that is reduced in
-every step. It has one row for each member, which is enough for one source. With several sources,
-each gets a header of its own, and one extra reduction carries all these headers. That reduction is
-in the same unit (journal.py) as the step header, so a source counts a batch as used exactly if the
-batch's gradients count.
+every step. Each member fills one row of it, a `Contribution`. That is enough for one source. With
+several sources, each gets a header of its own, and one extra reduction carries all these headers.
+
+That reduction is in the same unit as the step header and the gradients. After a failure, a unit is
+either kept or reduced again as a whole (journal.py). So a source counts a batch as used exactly if
+the batch's gradients count.
 """
 
 import collections
@@ -89,10 +91,11 @@ class SampleSources:
         self._sources: dict[str, Samples] = {}
         # The number of sources that were made without a name, for each kind, such as "sampler".
         self._unnamed: collections.Counter[str] = collections.Counter()
-        # A *weight* is the number of batches that the gradients sum up. With 0 they do not count.
-        # This is the weight in the last row that `contribution` has combined.
+        # A row's `weight` is the number of batches that the member's gradients are the sum of. With
+        # 0 they do not count. This is the weight of the last row that `contribution` has combined.
         self._last_weight = 1
-        # These are the sources' headers in the step at hand.
+        # The sources' headers in the step at hand. There is one entry for each step header, so a
+        # step with several backward passes has several. With a single source the list stays empty.
         self._headers: list[SourceHeaders] = []
 
     def name_for(self, kind: str) -> str:
@@ -103,6 +106,7 @@ class SampleSources:
 
     def add(self, name: str, source: Samples) -> None:
         """Add a source. It replaces an earlier one of the same name."""
+        # They are sorted by name, so that all members list the sources' headers in the same order.
         sources = {**self._sources, name: source}
         self._sources = dict(sorted(sources.items()))
 
@@ -130,11 +134,11 @@ class SampleSources:
         # `slots` is the number of parts into which a source has divided the step's samples. It is 0
         # for a source that has not drawn.
         drawing = [contribution for contribution in by_source.values() if contribution.slots]
-        # If no source has drawn, as in a second optimizer's step, the last batches are used again.
-        # They count as one batch, or not at all if they did not count before.
+        # If no source has drawn, as in a second optimizer's step, the script is using its last
+        # batches again. The weight is then 1, or stays 0 if those batches did not count before.
         self._last_weight = max((row.weight for row in drawing), default=min(self._last_weight, 1))
-        # The combined row needs `digest`, so that the lineage depends on the samples, and `draws`,
-        # which the ranks of a group compare.
+        # The step header gets one row that combines all sources. Its `digest` makes the lineage
+        # depend on the samples. Its `draws` lets the ranks of a group check that they drew alike.
         combined = Contribution(
             digest=functools.reduce(operator.xor, (row.digest for row in drawing), 0),
             draws=sum(row.draws for row in drawing),

@@ -4,21 +4,19 @@ As under torch's DDP, each group has buffers of its own from one forward pass to
 `step()` leaves them alone. The *first group* is the lowest-ranked group that made the last step, so
 it is never one that has just rejoined. Its buffers reach the others in two ways:
 
-    sent     A forward pass that trains begins with a broadcast of the current buffers.
+    sent     A forward pass that trains begins with a broadcast of the current buffers, which are
+             written into the module at once.
     kept     Before the groups vote on whether a step commits, the first group's buffers are
-             broadcast once more. The others keep them, for the next forward pass that cannot
-             broadcast.
+             broadcast once more. The others store these values, and write them into the module
+             later, before a forward pass that cannot broadcast.
 
-A forward pass can broadcast only if all groups are sure to run that pass. This rules out:
+A broadcast waits for all ranks of all groups. So these forward passes cannot broadcast:
 
 - a validation, which one group may run alone,
 - a call of the inner module, which bypasses the wrapper,
-- ranks that hold parts of the model, since their passes run one after another.
+- a pass on ranks that hold parts of the model, since pipeline stages run one after another.
 
 Such a pass uses the kept values, except for buffers that the script has written to since the vote.
-
-If a forward pass of the step has broadcast, only what a validation usually needs is kept: the small
-buffers in the `state_dict()`. So masks and tables travel once in a step, as under torch's DDP.
 
 Buffers thus differ between groups, also in derived models such as an EMA. So they must never be
 compared between groups, and a joiner may take them from any member.
@@ -33,7 +31,7 @@ from everstep.engine.copies import Copies
 from everstep.engine.engine import Engine
 from everstep.engine.module_buffers import Broadcast, ModuleBuffers, Place, buffers_of
 
-# A larger buffer is not kept for a validation.
+# A buffer up to this size counts as small (see `before_vote`).
 SMALL_BYTES = 64 << 10
 
 
@@ -42,9 +40,10 @@ class _Kept:
     """Snapshots of the first group's buffers and of this rank's own, both taken at one vote."""
 
     buffers: ModuleBuffers
+    # `apply` must skip each buffer that the script has written to since the vote. It finds those in
+    # two ways. A comparison with `own`, this rank's snapshot at the vote, shows changed values.
     own: torch.Tensor
-    # Each buffer's id and count of writes at the vote. They reveal a write by the script even if it
-    # has left the value the same. Such a buffer must not be overwritten either.
+    # And each buffer's id and count of writes at the vote show a write that has changed no value.
     versions: list[tuple[int, int]]
     # This is None until it has arrived.
     first_groups_snapshot: torch.Tensor | None = None
@@ -76,10 +75,10 @@ class _Step:
 
     # This rank's values before the first pass that trained. They are restored if the step aborts.
     rollback: torch.Tensor | None = None
-    # Whether the next pass broadcasts. It is False after a pass within `no_sync()`.
+    # Whether the next pass broadcasts. As in torch's DDP, it does not after a pass in `no_sync()`.
     sends_next: bool = True
     has_sent: bool = False
-    # This is taken for the step's own vote, and is used only if the step commits.
+    # `before_vote` sets this. If the step commits, it becomes `SharedBuffers._kept`.
     to_keep: _Kept | None = None
 
 
@@ -91,7 +90,8 @@ class SharedBuffers:
         self._module = module
         self.all = ModuleBuffers(buffers_of(module))
         self._small = ModuleBuffers(filter(_is_kept_for_validation, self.all.places))
-        # These are DDP's options. Buffers that are not shared are still restored after an abort.
+        # These come from DDP's options: whether buffers are broadcast in each step, and whether the
+        # initial ones are. Buffers that are not shared are still restored after an abort.
         self.are_shared = True
         self.are_shared_at_start = True
 
@@ -101,9 +101,10 @@ class SharedBuffers:
         # How the script calls the module, as far as this process has seen.
         self._is_wrapper_called = False
         self._is_inner_called = False
-        # Whether the last pass ran in training mode without gradients, as in an RL rollout. Such
-        # passes change the buffers. torch's DDP broadcasts the buffers before the first such pass,
-        # but not again before the training pass that follows the rollout.
+        # Whether the last pass was a *rollout*: one in training mode but without gradients, as in
+        # reinforcement learning. Rollouts change the buffers. torch's DDP broadcasts before the
+        # first rollout, and not again before the training pass that follows. So that pass sees the
+        # rollouts' changes, and this flag has the same effect here.
         self._follows_rollout = False
 
     def state_replaced(self) -> None:
@@ -135,8 +136,11 @@ class SharedBuffers:
     def before_inner_pass(self) -> None:
         """Prepare for a direct call of the module, which bypasses the wrapper.
 
-        As under torch's DDP, such a call shares nothing. But if the script has never called the
-        wrapper, the module gets the kept values.
+        As under torch's DDP, such a call shares nothing. But if the script never calls the wrapper,
+        the buffers would never be shared at all. In that case the module gets the kept values.
+
+        The module's hook also calls this within each call of the wrapper. Nothing is left to do
+        then, since `before_wrapped_pass` has just run.
         """
         self._is_inner_called = True
         if self._is_wrapper_called:
@@ -152,8 +156,8 @@ class SharedBuffers:
         if not self.are_shared:
             return False
         holds_part = copies is None and self._engine.presence.group_size > 1
-        # The broadcast is an *optional* reduction, one that the step can do without.
-        # `makes_optional` turns False once the groups may ask for those at different points.
+        # The broadcast is an *optional* reduction, one that the step can do without. Those are
+        # turned off if the groups make different numbers of forward passes, or are likely to.
         return not holds_part and self._engine.stepper.makes_optional
 
     def _save_for_rollback(self) -> torch.Tensor | None:
@@ -181,10 +185,12 @@ class SharedBuffers:
             self._apply_kept()
         elif received:
             self._step.has_sent = True
-            # The small buffers got the kept values before the rollout, and retain its changes.
+            # After a rollout, skip the small buffers. They got the kept values before the rollout,
+            # and must not lose what it has changed.
             shared_already = self._small.places if self._follows_rollout else ()
             self.all.write(received[-1], skipped={place.name for place in shared_already})
             if self._kept is not None:
+                # The kept values are older than those just written, so they must not be applied.
                 self._kept.is_applied = True
 
     def _apply_kept(self) -> None:
@@ -199,7 +205,12 @@ class SharedBuffers:
     # ---- votes
 
     def before_vote(self, copies: Copies | None) -> None:
-        """Start the broadcast of the first group's buffers, for the others to keep."""
+        """Start the broadcast of the first group's buffers, for the others to keep.
+
+        If a forward pass of this step has broadcast, only what a validation usually needs is sent
+        again: the small buffers in the `state_dict()`. So a large buffer, such as an attention
+        mask, travels only as often as under torch's DDP.
+        """
         buffers = self._small if self._step.has_sent else self.all
         if not len(buffers) or not self.are_shared:
             return

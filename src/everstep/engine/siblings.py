@@ -3,9 +3,10 @@
 The leader (rank 0) hosts a store, through which the ranks gather small values. A process group for
 tensors is built only when it is needed, which is when the ranks hold copies of a module.
 
-It would be a deadlock if a rank waited here while a sibling waits for that rank to enter a new
-quorum. So these calls are made only at points where a script could use collectives of its own, and
-never from within the Stepper's loop (stepper.py).
+All ranks of a group enter a new quorum together. Suppose that rank 0 waits here for rank 1, while
+rank 1 waits for rank 0 to enter the quorum. That is a deadlock. So these calls are made only at
+points where a script could use collectives of its own, and not from within the Stepper's loop
+(stepper.py). rank_exchange.py is the exception, and says why it is safe.
 """
 
 import contextlib
@@ -153,12 +154,14 @@ class Siblings:
 
     @contextlib.contextmanager
     def _translating_errors(self) -> Iterator[None]:
+        """Turn a failed collective into an error for the script, since a group fails as a whole."""
         try:
             yield
         except OperationsDiffer as error:
             raise ConfigError(_SCRIPTS_DIFFER.format(error)) from None
         except StepInterrupted as error:
-            # `check` never returns true. It ends the wait by raising, once the cause is known.
+            # Wait briefly for a better error, which names the rank that has ended. `check` raises
+            # that one as soon as it is known. Until then it returns None, and the wait goes on.
             with self._presence.changed:
                 self._presence.changed.wait_for(self._presence.check, _CAUSE_TIMEOUT_S)
             raise GroupFailed(f"this replica group has failed: a rank is lost ({error})") from None

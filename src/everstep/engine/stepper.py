@@ -1,9 +1,9 @@
 """Carries a step through the protocol, by making the moves that the member's machine asks for.
 
 The moves are: settle in a quorum (build its process group), recover, reduce, vote and compare. The
-machine is in core/member/replica.py. The Presence (presence.py) owns it, and `presence.changed` is
-its lock. `Stepper._drive` is the one loop that makes the moves, and everything here runs on the
-training thread.
+state machine is in core/member/replica.py, and is called `replica` here. The Presence (presence.py)
+owns it, and `presence.changed` is its lock. `Stepper._drive` is the one loop that makes the moves,
+and everything here runs on the training thread.
 
 `presence.group` is the process group that connects this rank with the same rank of the other
 replica groups. But `presence.group_rank` and `presence.group_size` are about this replica group.
@@ -96,7 +96,8 @@ class StepResult:
 class _Attempt:
     """What the Stepper gathers during one attempt at a step."""
 
-    # The step's first reduction has a header (header.py), as has each backward pass.
+    # A *header* tells all members which samples each has drawn (header.py). One is reduced with the
+    # step's first reduction, and one with each backward pass.
     headers: list[StepHeader] = dataclasses.field(default_factory=list)
     # The digest of the weights that the step began with, once it is computed.
     weights: int | None = None
@@ -110,7 +111,10 @@ class _Attempt:
 
 @dataclasses.dataclass
 class _HandOver:
-    """A move of the Stepper's own: give the script the results of the step's first `units`."""
+    """The move that gives the script the results of the step's first `units` units.
+
+    Unlike the other moves, it comes from the Stepper and not from the machine.
+    """
 
     units: int
 
@@ -141,7 +145,7 @@ class Stepper:
         self._ends_iteration = ends_iteration
         self.along = RunningAlong(presence, recovery)
         # Whether this process can run along, and let others do so. The Engine sets this before the
-        # first step.
+        # first step. `along.is_partial` says whether it does run along right now.
         self.runs_along = False
 
         # These belong to the current attempt. `_begun` is None between two attempts.
@@ -149,7 +153,8 @@ class Stepper:
         self._journal = StepJournal()
         self._attempt = _Attempt()
 
-        # Whether this process has ever begun a step.
+        # Whether this process has ever begun a step. `replica.has_begun` is something else: it is
+        # True in a follower whose leader has already begun the next attempt.
         self.has_begun = False
         # Whether `reduce_optional` may be used. It becomes False for good if the members' scripts
         # turn out to ask for optional reductions at different points.
@@ -166,6 +171,7 @@ class Stepper:
 
     @property
     def is_in_step(self) -> bool:
+        """Whether an attempt has begun, even if nothing has been reduced in it yet."""
         return self._begun is not None
 
     @property
@@ -190,11 +196,13 @@ class Stepper:
             return self._begun or self._replica.beginning()
 
     def begin(self) -> bool:
-        """Settle in the quorum, and begin an attempt. Return False if one is open already.
+        """Settle in the quorum, and begin an attempt. Return False if one has begun already.
 
-        This joins, builds a process group and recovers as needed, and is cheap otherwise. If the
-        leader has begun the attempt, a follower begins it even without being settled, because the
-        leader's script may be waiting for the follower's.
+        This joins, builds a process group and recovers as needed, and is cheap otherwise.
+
+        Suppose that the leader has begun the attempt, and then a failure comes. The leader's script
+        may be waiting for a follower's, in a collective of the script's own. If the follower waited
+        here for the new quorum, neither would go on. So it begins the attempt without settling.
         """
         if self._begun is not None:
             return False
@@ -225,9 +233,11 @@ class Stepper:
     def settle(self) -> None:
         """Settle again if a failure has come since the current attempt was begun.
 
-        Other members may be blocked in that attempt until this one builds the new process group.
-        Between two attempts nobody is blocked, and this does nothing. It must not begin an attempt:
-        that would save and lend the state, while the script may have other weights swapped in.
+        `manager.evaluate` calls this, since other members may be blocked in that attempt until this
+        one builds the new process group.
+
+        Between two attempts nobody is blocked, and this does nothing. It must not begin an attempt,
+        which may save or lend the state: the script may have swapped in other weights to evaluate.
         """
         if self._begun is not None:
             self._drive(lambda move: isinstance(move, Reduce))
@@ -238,7 +248,8 @@ class Stepper:
         if is_scripts_own:
             self._attempt.own_reductions += 1
         headers = self._attempt.headers
-        # A bucket of gradients may carry the header along, which saves a collective.
+        # A bucket of gradients may carry the header along, which saves a collective. If `carry`
+        # refuses, or there is no bucket, the header becomes a reduction of its own.
         carrier = reduction if isinstance(reduction, GradientReduction) else None
         begins_backward = carrier is not None and self._journal.is_between_units
         if not headers or begins_backward:
@@ -246,6 +257,7 @@ class Stepper:
             if carrier is None or not carrier.carry(header):
                 self._journal.append(header)
         elif carrier is not None:
+            # A later bucket of the pass does not send the header, but scales its result by it.
             carrier.header = headers[-1]
         self._journal.append(reduction)
         with self._presence.changed:
@@ -255,6 +267,7 @@ class Stepper:
         # While a failure is being handled, nothing is issued. `_drive` does that afterwards.
         if not isinstance(move, Reduce):
             return
+        # `_drive` also takes over if this step's earlier reductions were issued in an older quorum.
         if self._journal.issued_in not in (None, move.quorum.id):
             return
         # Issuing blocks until the other members have reached the same reduction.
@@ -315,7 +328,8 @@ class Stepper:
 
     def _add_header(self, *, is_of_backward: bool) -> StepHeader:
         """Return a new step header. The caller must add it to the current unit."""
-        # Call this on a partial member too, since the sampler tracks what the script has used.
+        # A partial member contributes no samples. It still makes this call, since the sampler
+        # tracks by it what the script has used.
         contribution, extra_reduction = self._contribution(is_of_backward)
         if self.along.is_partial:
             contribution = Contribution(weight=0)
@@ -330,7 +344,8 @@ class Stepper:
     def _drive(self, is_reached: Callable[[Move], bool]) -> None:
         """Make moves until `is_reached` accepts the next one, or the attempt is decided."""
         presence = self._presence
-        # Half of the calls in a step find nothing to do, so WAITING is marked only at a first move.
+        # The thread is marked as WAITING only once there is a move to make. That saves time, since
+        # half of the calls in a step find nothing to do.
         has_marked_waiting = False
         waiting_since: float | None = None
         while True:
@@ -356,7 +371,8 @@ class Stepper:
         """Return what to do next, or None if the script may go on. Call this under the lock."""
         move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
         self._timekeeper.book(move)
-        # _HandOver and Apply come first even after a failure: all ranks of the group must do them.
+        # _HandOver and Apply come before the checks below, which may end the loop. All ranks of the
+        # group must make these two moves, even if the attempt is decided or the group has left.
         units_due = self._units_to_hand_over()
         if units_due > self._journal.given:
             return _HandOver(units_due)
@@ -369,10 +385,10 @@ class Stepper:
         return move
 
     def _units_to_hand_over(self) -> int:
-        """Return how many units of this attempt the script gets. Call this under the lock.
+        """Return how many units of this attempt are final. Call this under the lock.
 
-        The script gets these units even after a failure. The scripts of the group's other ranks get
-        them too, and may then wait for this rank's script.
+        The script must get these units even if the group has been evicted since. The scripts on the
+        group's other ranks may have them already, and may be waiting for this rank's script.
         """
         return self._replica.given_in(self._begun.attempt_id) if self._begun is not None else 0
 
@@ -392,7 +408,7 @@ class Stepper:
                 self._presence.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
             case Return():
-                # The group does not rejoin until it reports that its script begins an iteration.
+                # This group has stepped aside. Now its script begins a step, so it may join again.
                 self._presence.feed(Returned())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
@@ -417,25 +433,33 @@ class Stepper:
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
                     self._blame(quorum, str(error))
-                # `reporting_failure` catches this, and passes it to the machine.
+                # `reporting_failure` catches this, or a StepInterrupted from the two calls above,
+                # and passes it to the machine.
                 raise
 
     def _give_up_optional(self, quorum: Quorum) -> None:
-        """Stop making optional reductions, if one of the operations that differ is optional.
+        """Turn optional reductions off, if one of the operations that differ is optional.
 
-        In that case this raises StepInterrupted, to force a new process group. Some members may
-        have begun their operation, and nothing else gets them out of it.
+        Suppose that one group makes an extra forward pass. It issues the optional broadcast of the
+        buffers, while the others issue their gradients. All members then turn optional reductions
+        off, and raise StepInterrupted. That forces a new process group, which is the only way out
+        of an operation that some members have begun already.
 
-        While a group runs along, they are stopped only if that helps the group to join:
-        - its operations have differed before (a first difference may come from a warm-up), and
-        - all scripts have made the same number of reductions of their own.
+        If the quorum has partial members, optional reductions are turned off only if that helps
+        those members to join. Both of these must hold:
+
+        - Each of them has been in a mismatch before. Its first one may come from a warm-up pass.
+        - All scripts have made the same number of reductions of their own. Otherwise they differ in
+          more than their forward passes.
+
+        If nothing is turned off, this returns.
         """
         is_needed = int(not self._journal.awaits_optional)
         is_first_difference = self.along.is_partial and not self.along.has_differed
         numbers = [is_needed, int(not is_first_difference), *extremes(self._attempt.own_reductions)]
         # `least` returns each number's minimum over all members, so a flag stays 1 only if all set
-        # it. `extremes` is a number and its negation, from whose minima `are_equal` sees whether
-        # all members had the same number.
+        # it. `extremes(n)` is (n, -n). The minima of those two give the lowest and the highest n,
+        # and `are_equal` compares them.
         least = self._presence.group.least("which operations are needed", numbers)
         are_all_needed, have_joiners_differed_before, *own_reductions = least
         helps_joiners = have_joiners_differed_before and are_equal(*own_reductions)
@@ -538,6 +562,7 @@ class Stepper:
         group, whole = self.along.without_partial_members(quorum)
         members = whole.member_ids
         self._take_over_settings(quorum)
+        # Perhaps only the settings differed. So compare the weights' digests once more, alone.
         if are_equal(*group.least("the weights", extremes(self._weights_digest()))):
             self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
             return
@@ -546,6 +571,7 @@ class Stepper:
         if finding.text:
             self._presence.log.warning("%s", finding.text)
         has_no_majority = finding.verdict is Verdict.NO_MAJORITY
+        # With `on_difference="level"`, weights without a majority are made equal (*levelled*).
         levels_without_majority = self._comparison.levels
         difference = Difference.NONE
         if finding.verdict is Verdict.ROUNDING or (has_no_majority and levels_without_majority):
@@ -555,12 +581,13 @@ class Stepper:
             difference = Difference.NO_MAJORITY
         elif group.rank in finding.differing and not self.along.is_partial:
             difference = Difference.HERE
-        # If some groups differ from a majority, only those groups tell the lighthouse of it.
+        # If some groups differ from a majority, only those groups tell the lighthouse of it. The
+        # majority passes no text, and so its machines send nothing.
         is_in_majority = finding.verdict is Verdict.SOME_DIFFER and difference is Difference.NONE
         self._presence.feed(Compared(quorum.id, difference, "" if is_in_majority else finding.text))
         if difference is Difference.NO_MAJORITY:
-            # Nobody may leave before all have noted the verdict. A slower member would take that
-            # for an ordinary departure, and train on. So this collective serves as a barrier.
+            # All groups must end now. If one left before a slower member had the verdict, that
+            # member would see an ordinary departure, and train on. So this collective is a barrier.
             group.least("that all stop", [0])
 
     def _take_over_settings(self, quorum: Quorum) -> None:
@@ -616,6 +643,7 @@ class Stepper:
             replica = self._replica
             step = replica.step
             is_evicted = replica.evictions != attempt_id.evictions
+            # The joiners wait only until this member has settled in the quorum that includes them.
             lets_in = replica.lets_in and not replica.is_settled
             is_state_requested = replica.is_state_requested
         is_committed = not is_evicted and step == attempt_id.step + 1
@@ -635,6 +663,7 @@ class Stepper:
         self._timekeeper.step_ended()
         return StepResult(
             committed=outcome.committed,
+            # `outcome.step` is -1 if this group has lost its state.
             step=max(outcome.step, attempt_id.step),
             participants=len(contributions),
             why=outcome.why,
