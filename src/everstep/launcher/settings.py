@@ -65,10 +65,10 @@ class RunAs(enum.Enum):
 class JobSettings:
     """Says what to run, on how many nodes, where they meet, and what follows a failure."""
 
-    # An option (option_table.py) without a field below is read from here.
+    # All options, as parsed (option_table.py). Those that need no combining have no field below.
     options: ParsedOptions
     run_as: RunAs
-    # Workers run in this interpreter, with -u. As under torchrun, PYTHON_EXEC may name it.
+    # The workers' Python: PYTHON_EXEC if that is set, as under torchrun, and else the agent's own.
     python: str
     # Workers inherit these variables.
     environment: Mapping[str, str] = dataclasses.field(repr=False)
@@ -76,8 +76,8 @@ class JobSettings:
     # --no-standby, with --no-python, or if the workers use another interpreter than the agent.
     use_standbys: bool
 
-    # What this node tells the lighthouse about itself. The nonce is empty here, since each group's
-    # rendezvous makes its own.
+    # What this node tells the lighthouse about itself. Its `nonce`, a random id, is empty here:
+    # each of the node's groups has a rendezvous of its own, which fills it in.
     node: NodeSpec
     # The replica groups that have ranks on this node. It is empty for a *plain world*: a job
     # without replica groups, as under torchrun.
@@ -87,8 +87,9 @@ class JobSettings:
     # The CUDA_VISIBLE_DEVICES of each of `replica_groups`. It is empty if the GPUs are not split.
     devices: tuple[tuple[str, ...], ...]
 
-    # True with `--replica-groups auto`: each node, or each worker, is a group. The other fields
-    # describe a plain world until automatic_groups.py has converted them.
+    # True with `--replica-groups auto`: each node, or on a single node each worker, is a group.
+    # In that case this file fills the other fields as for a plain world, and automatic_groups.py
+    # later derives the settings with groups from them.
     has_automatic_groups: bool = False
 
     restart_policy: RestartPolicyName
@@ -97,8 +98,11 @@ class JobSettings:
 
     # The job's name (--rdzv-id) at the lighthouse. Workers get it as TORCHELASTIC_RUN_ID.
     job_id: str
+    # Where the lighthouse and the workers' TCPStore are, and whether this node hosts them.
     meeting: Meeting
+    # The values of --rdzv-conf.
     rendezvous: RendezvousConf
+    # The job token: the secret that the lighthouse and its clients share.
     token: bytes | None = dataclasses.field(repr=False)
 
     # The folder for the workers' logs. With None, they go to a temporary folder.
@@ -109,7 +113,9 @@ class JobSettings:
 
     # The grace period between the first signal and SIGKILL. With 0 a worker is killed at once.
     shutdown_timeout_s: float
+    # How hanging ranks are detected and ended.
     monitor: MonitorSettings
+    # The URL or shell command that gets the job's alarms (--notify).
     notify: receiver.Receiver | None = None
 
     @property
@@ -167,7 +173,8 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
     policy = _restart_policy(options, groups)
     run_as = _run_as(options)
     python = spelling.path(spelling.variable(machine.environ, "PYTHON_EXEC")) or machine.python
-    # Whether the lighthouse may send this node to another group that lacks a node.
+    # Whether the lighthouse may send this node to another group that lacks a node. It may not if
+    # the scheduler's numbers fix the nodes' ranks (RankPolicy.INFRASTRUCTURE).
     any_group = (
         may_change_group(options, placement, groups) and spec.ranks is not RankPolicy.INFRASTRUCTURE
     )
@@ -231,8 +238,8 @@ def _max_restarts(options: ParsedOptions) -> int:
 def _inherited_environment(conf: RendezvousConf, environ: Mapping[str, str]) -> dict[str, str]:
     """Return the agent's environment, plus variables that name the token file and the TLS CA file.
 
-    Options may have named those files, and workers do not see the agent's options. The paths are
-    absolute, since a script may change its working directory.
+    Workers do not see the agent's options, so --token-file and --tls-ca reach them as variables.
+    The paths are absolute, since a script may change its working directory.
     """
     inherited = dict(environ)
     # EVERSTEP_NOTIFY is a secret, and scripts often print or upload their environment.
@@ -287,6 +294,7 @@ def _token(conf: RendezvousConf, meeting: Meeting, environ: Mapping[str, str]) -
     Raises ConfigError if an agent would open its lighthouse to the network without a token.
     """
     token = job_token(None, conf.token_file or None, environ)
+    # `lighthouse_port` is 0 if the lighthouse runs outside the agents, or serves only this node.
     if token is None and meeting.lighthouse_port and not is_loopback(meeting.lighthouse_bind):
         raise ConfigError(
             f"the lighthouse of this job, in a node's agent at {meeting.lighthouse}, is open to "
@@ -317,7 +325,8 @@ def _job_id(
     if is_given or job_id:
         check_job_id(options.named("rdzv_id"), job_id)
         return job_id
-    # A job that no other node will join can have a random name.
+    # A job that no other node will join can have a random name. With replica groups, `max_nodes`
+    # is the size of one group. Even if it is 1, other nodes may join with groups of their own.
     is_private = options.max_nodes == 1 and (meeting.is_alone or not groups)
     return secrets.token_hex(8) if is_private else "default"
 
@@ -338,6 +347,8 @@ def monitor_settings(options: ParsedOptions) -> MonitorSettings:
             f"{options.named('ft_safety_factor')}={options.ft_safety_factor:g} must be at least 1, "
             "or every normal interval would count as a hang"
         )
+    # The timeouts that the user has given. A key is the name of a section of the script, or one of
+    # two special keys: for the time between heartbeats, and for the time outside of any section.
     given = dict(options.ft_rank_section_timeouts)
     if options.is_given("ft_rank_heartbeat_timeout"):
         given[HEARTBEAT] = options.ft_rank_heartbeat_timeout
@@ -369,7 +380,8 @@ def monitor_settings(options: ParsedOptions) -> MonitorSettings:
 def _workers_per_group(options: ParsedOptions, groups: int, machine: Machine) -> int:
     """Return how many workers each replica group has on this node.
 
-    For `auto` and `gpu` that is the group's share of the devices.
+    `groups` is the number of groups on this node. With `--nproc-per-node auto` or `gpu`, a group
+    has one worker for each of its GPUs.
     """
     text = options.nproc_per_node
     name = options.named("nproc_per_node")

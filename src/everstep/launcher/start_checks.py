@@ -1,4 +1,4 @@
-"""Checks at the agent's start for mistakes in how a scheduler or a container has launched it."""
+"""Looks for mistakes in the Slurm or container setup when an agent starts."""
 
 import logging
 import os

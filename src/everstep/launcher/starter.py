@@ -7,6 +7,9 @@ The first start of a script always gets a new interpreter, since the script may 
 variables before it imports torch. When the script imports torch, the worker reports which variables
 the script has changed. If none of them can affect an import (see LATE_READ_PREFIXES), a standby is
 prepared. The worker's next start uses that standby, which saves several seconds.
+
+Either kind of interpreter has a socket to the agent, its *channel*. It sends READY, gets GO with
+what to run, and answers STARTED. script.py describes these messages.
 """
 
 import concurrent.futures
@@ -31,13 +34,14 @@ from everstep.launcher.death_watch import WatchedProcess
 from everstep.launcher.settings import RunAs
 from everstep.net.memory_file import memory_file
 
-# Thousands of new interpreters may load from a shared file system at once.
+# The timeouts for READY: of a new interpreter, and of a standby, which imports torch first. They
+# are long, since thousands of interpreters may load from a shared file system at once.
 READY_TIMEOUT_S = 120.0
 IMPORT_TIMEOUT_S = 600.0
-# The timeout from GO, the message that tells a waiting interpreter what to run, until that begins.
+# The timeout from GO until the script or program begins.
 GO_TIMEOUT_S = 30.0
 END_OF_FILE = b""
-# This argument makes room for the worker's title in `ps`, which overwrites the arguments.
+# A worker sets its title in `ps` by overwriting its arguments. This dummy argument makes room.
 TITLE_PADDING = "." * 4096
 # Each interpreter is started with `python -c`, which puts the current folder into `sys.path`. This
 # code removes that folder first, since a file in it could shadow a standard module.
@@ -83,6 +87,7 @@ class Launch:
     """Describes one worker to start."""
 
     run_as: RunAs
+    # The script, module or program to run.
     target: str
     args: tuple[str, ...] = ()
     # This is the whole environment. Nothing is added from the agent's own.
@@ -100,13 +105,13 @@ class Launch:
 class Standbys:
     """Says how many standbys there may be, and what they import."""
 
-    # Each standby takes the memory of an interpreter with the preloaded modules.
+    # The maximum number of standbys. Each costs as much memory as a Python with `preload` imported.
     count: int = 0
     preload: tuple[str, ...] = ("torch",)
     # This folder stands first in `sys.path` while the modules are imported.
     search_path: str = ""
-    # The delay from a worker's import of torch until its standby begins to load. It leaves the CPUs
-    # to the workers that have just started. Standbys load one at a time.
+    # After a worker has imported torch, we wait this long before loading its standby, so as not to
+    # compete for the CPUs with workers that are still starting.
     after_s: float = 5.0
 
 
@@ -122,7 +127,7 @@ class _Interpreter:
 class _Descriptors(NamedTuple):
     """The descriptors that travel with GO."""
 
-    # This file says what to run.
+    # A file in memory that says what to run, as JSON.
     launch_file: int
     # stdin, stdout and stderr.
     streams: tuple[int, ...]
@@ -141,8 +146,10 @@ class Starter:
         # One long-lived thread starts all interpreters. They use PR_SET_PDEATHSIG to die with the
         # agent, but the kernel sends that signal as soon as the *thread* that started them ends.
         self._spawning_thread = concurrent.futures.ThreadPoolExecutor(1, "everstep-starter")
+        # This guards `_standbys`, and is held only briefly.
         self._lock = threading.Lock()
         self._standbys: list[_Interpreter] = []
+        # This is held while a standby loads, so that they load one at a time.
         self._loading_lock = threading.Lock()
         # This limits how many threads wait to load a standby. They could pile up if a script fails
         # repeatedly, faster than torch loads.
@@ -181,6 +188,7 @@ class Starter:
             )
             with self._lock:
                 self._standbys.append(standby)
+        # If `close` ran while this standby was loading, it could not end it. So do that here.
         if self._is_closed.is_set():
             self._end_standbys()
 
@@ -254,6 +262,8 @@ class Starter:
         except WorkerNotStarted:
             self._discard(interpreter)
             raise
+        # The channel stays open only if a standby may follow, to hear of the worker's import of
+        # torch. A program (--no-python) has no use for a standby.
         if launch.run_as is RunAs.COMMAND or not self._settings.count:
             interpreter.channel.close()
         else:
@@ -376,7 +386,8 @@ def _spawn(
         pass_fds=[channel],
         start_new_session=True,
     )
-    # WatchedProcess will reap the process. This keeps the Popen object from doing it first.
+    # WatchedProcess will reap the process, to get its exit status. The subprocess module could do
+    # that first, so we make it believe that the process has ended already.
     process.returncode = 0
     return process.pid
 
@@ -398,6 +409,8 @@ def _descriptors(launch: Launch) -> Iterator[_Descriptors]:
         file.write(json.dumps(work).encode())
         file.flush()
         streams = []
+        # `number` is 0 for stdin, 1 for stdout and 2 for stderr. Where the launch gives no
+        # descriptor, the worker shares the agent's own stream.
         for number, given in enumerate((None, launch.stdout, launch.stderr)):
             if given is not None:
                 streams.append(given)

@@ -2,7 +2,11 @@
 
 The watch runs in the agent (the node's `everstep run`). It sends the step count to the lighthouse
 (the job's coordinating server), for `everstep status` and the web page. It kills no worker, unless
-`--restart-on-hang` is given. core/hangs/stalls.py has the rules for what counts as a stall.
+`--restart-on-hang` is given.
+
+A *stall* is a time without a step that exceeds a limit. It may be harmless, such as a long
+validation, so at first it is only reported. `--restart-on-hang` acts once the stall is *overdue*:
+all ranks have been idle for a while, or it has lasted very long. See core/hangs/stalls.py.
 """
 
 import dataclasses
@@ -26,7 +30,8 @@ from everstep.monitor.reader import Monitor
 from everstep.monitor.step_probe import StepProbe, samples_of
 
 POLL_S = 1.0
-# The polling interval is shortened so that the shortest stall limit spans this many polls.
+# A short stall limit needs faster polls, so that this many fit into it: with a limit of 3 s, the
+# watch polls every 0.3 s. It never polls faster than every 0.1 s.
 POLLS_PER_LIMIT_MIN = 10
 # After this many steps without a Manager, the script is assumed to train without one.
 STEPS_OF_TRAINING = 10
@@ -68,7 +73,8 @@ class StepWatch:
         options = settings.options
         self._is_enabled = not options.no_step_watch
         self._restarts_on_hang = options.restart_on_hang
-        # Without a lighthouse, a Manager trains alone, and nobody else counts its steps.
+        # Whether a Manager in these workers would connect to a lighthouse, which then watches its
+        # steps. A Manager without a lighthouse trains alone, so its steps are watched here.
         self._has_lighthouse = bool(
             settings.replica_groups or settings.environment.get("EVERSTEP_LIGHTHOUSE")
         )
@@ -96,7 +102,7 @@ class StepWatch:
         self._has_logged_stacks = False
         # True once the script has made a step without a Manager.
         self.has_stepped = False
-        # This is called once, when the script is seen to train without a Manager.
+        # This is called once, when the script has made STEPS_OF_TRAINING steps without a Manager.
         self.on_training: Callable[[], None] | None = None
 
     def add(self, name: str, monitor_id: int, steps_file: Path) -> None:
@@ -122,7 +128,7 @@ class StepWatch:
             threading.Thread(target=self._run, name="everstep-steps", daemon=True).start()
 
     def remove(self, name: str) -> None:
-        """Stop watching a worker. This never blocks, which would delay the report of its exit."""
+        """Stop watching a worker. This must not block: the report of its exit waits for it."""
         rank = self._ranks.get(name)
         if rank is None:
             return
@@ -144,6 +150,7 @@ class StepWatch:
             return
         self.mark_stopping()
         since = time.monotonic() - stall.for_s
+        # The monitor ends the rank as if its heartbeat had been missing since the stall began.
         clock = Clock(Mechanism.HEARTBEAT, since, self._judge.limit_s)
         self._monitor.end_rank(Hung(rank.monitor_id, f"no step for {stall.for_s:.0f} s", clock))
 
@@ -177,18 +184,20 @@ class StepWatch:
             stall = msgspec.structs.replace(stall, is_overdue=False)
         self._log(stall)
         self._stall = stall
-        # Report the highest step count of all ranks. Any rank will do to look for a Manager.
+        # Report the highest step count of all ranks. `_report_steps` needs a rank only to check for
+        # a Manager, so any will do.
         any_rank = running[next(iter(stepped))]
         self._report_steps(any_rank, self._judge.steps)
         if stall is None or not stall.is_overdue:
             return
         # Stalled ranks on this node may just be waiting for busy ranks on another. So with several
-        # nodes the decision is left to the lighthouse, which gets reports from all nodes. The
-        # exception is a stall so long that it is overdue whatever the other nodes do.
+        # nodes the lighthouse decides, from the reports of all nodes, and has the agent call
+        # `end_hung`. The exception is a stall so long that it is overdue even if ranks are busy.
         if self._round.size == 1 or self._judge.is_overdue_anywhere(stall):
             self.end_hung()
 
     def _report_steps(self, rank: _Rank, steps: int) -> None:
+        """Send the step count and any stall to the lighthouse, unless the script has a Manager."""
         if not steps or self._has_connected_manager(rank):
             return
         self.has_stepped = True
@@ -200,7 +209,10 @@ class StepWatch:
             on_training()
 
     def _log(self, stall: Stall | None) -> None:
-        """Log and report a stall's start and end. Log the stacks once, when ranks seem stuck."""
+        """Log and report a stall's start and end.
+
+        `stall` is what this poll has found, and `self._stall` is still that of the previous poll.
+        """
         suspect = self._judge.suspect
         if stall is None:
             if self._stall is not None:
@@ -210,6 +222,8 @@ class StepWatch:
             self._has_logged_stacks = False
             return
         detail = f"no step for {stall.for_s:.0f} s after step {self._judge.steps}: {stall.where}"
+        # The stacks are logged once for each stall: at once if the ranks are idle, and only after
+        # BUSY_S if they are busy, since busy ranks probably do useful work.
         if not self._has_logged_stacks and (not stall.is_busy or stall.for_s >= BUSY_S):
             self._has_logged_stacks = True
             then = "Nothing is ended (--restart-on-hang would restart the workers)"

@@ -3,6 +3,9 @@
 The stores live in a separate process, since the agent (the node's `everstep run`) does not import
 torch. That process is started when the first store is needed. It stays alive and serves a new store
 for each rendezvous round, so a restart need not wait for torch to load again.
+
+`StoreHost` runs in the agent. It binds each store's socket, and passes it to the separate process,
+which runs `serve`.
 """
 
 import contextlib
@@ -44,7 +47,8 @@ class StoreHost:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._channel: socket.socket | None = None
-        # The groups that have had a store before. The old store may hold its port a while longer.
+        # The groups that have had a store before. If such a group's port is in use, its old store
+        # may not have closed yet, so `listen` waits instead of failing.
         self._groups_with_old_store: set[str] = set()
         # Bound sockets, by group. Each reserves a port for the store that rank 0 will open.
         self._reserved: dict[str, socket.socket] = {}
@@ -139,9 +143,12 @@ class StoreHost:
 
     def listen(self, group: str, host: str, port: int) -> socket.socket:
         """Return a listening socket for the group's store. Raises ConfigError if binding fails."""
-        # A loopback host is bound as given, and so is an IP address without a fixed port. Otherwise
-        # all interfaces are bound: a machine may resolve its own name to a loopback address, and
-        # its public address may be on none of its interfaces.
+        # Binding `host` itself does not always work, so these cases bind all interfaces:
+        # - A host name. The machine may resolve its own name to a loopback address, which no other
+        #   node can reach.
+        # - An IP address with a fixed port, as from --master-addr and --master-port. It may be a
+        #   public address that is on none of the machine's interfaces.
+        # Any other IP address is bound as given, and so is a loopback host such as "localhost".
         is_ip_address = ":" in host or host.replace(".", "").isdigit()
         binds_as_given = is_loopback(host) or (is_ip_address and port == ANY_PORT)
         bind = host if binds_as_given else ALL_INTERFACES
@@ -185,7 +192,7 @@ def serve() -> None:
     while True:
         message, fds, _, _ = socket.recv_fds(channel, MESSAGE_BYTES_MAX, maxfds=1)
         if not message:
-            # A normal exit would wait for the stores' threads.
+            # The agent has closed the socket. A normal exit would wait for the stores' threads.
             os.kill(os.getpid(), signal.SIGKILL)
         group, host = json.loads(message)
         # Dropping the last reference closes the group's old store.

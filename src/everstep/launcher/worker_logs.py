@@ -1,5 +1,7 @@
 """Sends the workers' output to the console, to files, or to both, as torchrun's options say.
 
+`--redirects` sends a stream to a file, and `--tee` to both a file and the console. The files are:
+
     LOG_DIR/JOB_xxxx/[group_ID/]attempt_N/LOCAL_RANK/{stdout.log,stderr.log,error.json}
     LOG_DIR/JOB_xxxx/[group_ID/]attempt_N/filtered_{stdout,stderr}.log
 
@@ -46,7 +48,8 @@ INVISIBLE_TEXT = re.compile(r"^.*\r(?=[^\r\n])|\x1b\[[\d;?]*[A-Za-z]", re.MULTIL
 LAST_WORDS_TIMEOUT_S = 0.1
 # The timeout for copying the remaining output of workers that have ended.
 DRAIN_TIMEOUT_S = 2.0
-# These are the descriptors of the streams, and also their bits in `--tee` and `--redirects`.
+# These are the descriptors of the streams. They are also the bits of the values of `--tee` and
+# `--redirects`, where 1 means stdout, 2 means stderr, and 3 means both.
 STREAM_NUMBERS = {"stdout": 1, "stderr": 2}
 # This is the size of the C struct that holds a terminal's rows and columns.
 WINDOW_SIZE_BYTES = 8
@@ -58,13 +61,14 @@ log = logging.getLogger("everstep.launcher")
 def make_log_folder(settings: JobSettings, scratch: Path) -> Path | None:
     """Make the folder for this run's logs. Return None if that fails, or for `--log-dir /dev/null`.
 
-    If nobody has asked for logs, the folder holds only error files, whose content is printed
-    anyway. The folder is then made in `scratch`, and is removed together with `scratch`.
+    Without `--tee` and `--redirects` the folder holds only error files, whose content is printed
+    anyway. Unless `--log-dir` is given, it is then made in `scratch`, the agent's temporary folder,
+    and is removed with that.
     """
     if settings.log_dir is not None and str(settings.log_dir) == os.devnull:
         return None
     name = "".join(c if c.isalnum() or c in "-_." else "_" for c in settings.job_id)
-    # These two options map local ranks to bits of STREAM_NUMBERS.
+    # Each of these two options maps a local rank to its streams (STREAM_NUMBERS), or to 0 for none.
     are_logs_requested = any((*settings.options.redirects.values(), *settings.options.tee.values()))
     try:
         if settings.log_dir is not None:
@@ -92,9 +96,9 @@ class WorkerFiles:
     # The descriptors that the worker gets. With None it writes to the agent's own stream.
     stdout: int | None = None
     stderr: int | None = None
-    # The worker writes the exception that ends it into this file, if there is one.
+    # The worker writes the exception that ends it into this file. "" means no file.
     error_file: str = ""
-    # The worker's stderr goes to this file, if there is one.
+    # The worker's stderr goes to this file. "" means no file.
     log: str = ""
     # Whether the console shows the worker's stderr.
     is_shown: bool = True
@@ -138,12 +142,15 @@ class WorkerLogs:
         self._folder = parent / f"attempt_{restarts}" if parent is not None else None
         self._group = group
         self._base_rank = base_rank
-        # The agent keeps the workers' descriptors open until the workers have their duplicates.
+        # The descriptors that the workers will write to. Each worker gets duplicates as it starts,
+        # and then `started` closes these.
         self._write_ends: list[int] = []
         self._streams: list[_Stream] = []
-        # The keys are "stdout" and "stderr".
+        # The filters of --duplicate-stdout-filters and --duplicate-stderr-filters, under the keys
+        # "stdout" and "stderr".
         self._filters: dict[str, _Filter] = {}
-        # These are the workers' ends of the pseudo-terminals, by local rank and console device.
+        # The workers' ends of the pseudo-terminals. A key is a local rank, and the device number
+        # of the real terminal on which the output appears.
         self._terminals: dict[tuple[int, int], int] = {}
 
     def files(self, local_rank: int) -> WorkerFiles:
@@ -177,13 +184,17 @@ class WorkerLogs:
             options.local_ranks_filter is None or local_rank in options.local_ranks_filter
         )
         is_shown = passes_rank_filter and (is_tee or not path)
+        # With neither a file nor the console, the output is discarded.
         if not path and not is_shown:
             devnull = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
             self._write_ends.append(devnull)
             return _Output(devnull, log_path="", is_shown=False)
+        # Output for the console alone passes through the agent only if the console is a terminal.
         if not path:
             terminal = self._open_terminal(local_rank, console) if os.isatty(console) else None
             return _Output(terminal, log_path="", is_shown=True)
+        # Output for a file goes through a pipe. A thread copies it to the file, and to the console
+        # if it is shown.
         agent_end, worker_end = os.pipe2(os.O_CLOEXEC)
         # If the system refuses a pipe of this size, the default size will do.
         with contextlib.suppress(OSError):
@@ -208,6 +219,7 @@ class WorkerLogs:
                 agent_end, worker_end = os.openpty()
             except OSError:
                 return None
+            # Pass the bytes through unchanged, and give the worker the size of the real terminal.
             tty.setraw(worker_end)
             window_size = fcntl.ioctl(console, termios.TIOCGWINSZ, bytes(WINDOW_SIZE_BYTES))
             fcntl.ioctl(worker_end, termios.TIOCSWINSZ, window_size)
@@ -311,7 +323,7 @@ class _File:
 
 
 class _Filter(NamedTuple):
-    """Each line that has one of the words is copied to the file."""
+    """Lines of `--tee` output that contain one of `words` are also copied to `file`."""
 
     file: _File
     words: tuple[bytes, ...]

@@ -23,6 +23,7 @@ def common_environment(settings: JobSettings) -> dict[str, str]:
     # As under torchrun, several workers on a node get one thread each.
     if settings.workers_on_node > 1:
         environment.setdefault("OMP_NUM_THREADS", "1")
+    # Workers need the job token. Without a token file, they get its value in a variable.
     if settings.token is not None and not environment.get("EVERSTEP_TOKEN_FILE"):
         environment["EVERSTEP_TOKEN"] = os.fsdecode(settings.token)
     if settings.has_automatic_groups:
@@ -40,6 +41,8 @@ def rank_environment(
     `settings.environment` must be the result of `common_environment`. The caller adds the variables
     that are new for each process, such as the path of its error file.
     """
+    # The rank of this node's first worker (`base_rank`), and the number of workers on all nodes of
+    # the round (`world_size`).
     ranks = round_.workers
     assert ranks is not None, "the lighthouse has numbered them"
     host, _, port = round_.store.rpartition(":")
@@ -98,8 +101,9 @@ def _devices_of(settings: JobSettings, group: str) -> tuple[str, ...]:
 def local_rank_on_node(settings: JobSettings, group: str, local_rank: int) -> int:
     """Return a worker's LOCAL_RANK. `local_rank` is its index within its group on this node.
 
-    If `--replica-groups auto` has made each worker a group of its own, a worker keeps the
-    LOCAL_RANK that torchrun would give it.
+    Usually the two are equal. But suppose that `--replica-groups auto` has made each of 4 workers a
+    group of its own. Then `local_rank` is 0 for all, and a script would put them all on GPU 0. So
+    they keep the LOCAL_RANK that torchrun would give them, 0 to 3.
     """
     if settings.has_automatic_groups and len(settings.replica_groups) > 1:
         return settings.replica_groups.index(group)

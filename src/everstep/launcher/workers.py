@@ -46,8 +46,8 @@ if TYPE_CHECKING:
 
 STDOUT = 1
 STDERR = 2
-# A worker is *fenced* (killed) if the job has gone on without it. It first gets this long to write
-# its error file, which shows that it is cleaning up.
+# To *fence* a worker is to kill it because the job has gone on without it. The kill is delayed by
+# this time, in which the worker may begin to exit by itself (see `GroupWorkers.fence`).
 FENCE_GRACE_S = 0.2
 # The maximum number of workers whose output `log_ends` returns.
 LOGS_MAX = 16
@@ -82,8 +82,9 @@ class GroupWorkers:
     `fence`, `vouch` and `log_ends`. The agent's `on_gone` is called for every worker, even for one
     that could not be started.
 
-    A worker that has raised an exception is exiting already. It gets no signal for
-    `shutdown_timeout_s`, so that it can print, flush and clean up.
+    A worker that raises an exception writes it to its *error file*. So if that file exists, the
+    worker is exiting already. It then gets no signal for `shutdown_timeout_s`, so that it can
+    print, flush and clean up.
     """
 
     def __init__(
@@ -135,11 +136,11 @@ class GroupWorkers:
                 else:
                     # Signal only the script. It would fail if its DataLoader's workers ended first.
                     worker.process.signal(signal_number)
-                # A stopped process would not handle the signal.
+                # A process that is suspended, as by SIGSTOP, would not handle the signal.
                 worker.process.signal_group(signal.SIGCONT)
 
     def kill_as_failure(self, why: str) -> None:
-        """Kill one worker without warning, so that the job reacts as it would to a real crash."""
+        """Kill one worker for `everstep kill`. The job reacts as it would to a real crash."""
         if running := self._running():
             victim = running[0].process
             victim.why_ended = why
@@ -155,8 +156,8 @@ class GroupWorkers:
         worker = self._workers.get(name)
         if worker is not None:
             log.debug("worker fenced worker=%s: the others went on without it", name)
-            # The worker has been notified too. It may still write its error file, which shows that
-            # it is cleaning up after an exception.
+            # The lighthouse has told the worker too, which may now raise an exception. Wait a
+            # moment, so that `_kill_fenced` finds its error file and lets it clean up.
             _call_later(FENCE_GRACE_S, self._kill_fenced, worker)
 
     def _kill_fenced(self, worker: _Worker) -> None:
@@ -175,7 +176,10 @@ class GroupWorkers:
             worker.process.signal_group(signal.SIGKILL)
 
     def vouch(self, name: str) -> str:
-        """Answer the lighthouse with the worker's /proc state (R, S, D), or "" if it is gone."""
+        """Answer the lighthouse's question whether the named worker's process still lives.
+
+        Return its state letter from /proc, such as R, S or D, or "" if it is gone.
+        """
         worker = self._workers.get(name)
         return worker.process.state() if worker is not None else ""
 
@@ -187,7 +191,8 @@ class GroupWorkers:
     def _log_end(self, worker: _Worker) -> str:
         """Return the end of a worker's output, under a heading with its rank and host."""
         ends = [(stream.destination, stream.tail()) for stream in worker.files.streams]
-        # Output that does not pass through the agent may go to a file that the worker inherited.
+        # A stream that bypasses the agent may still go to a file, as with `everstep run > out.log`.
+        # /proc shows which file that is.
         paths = [os.path.realpath(f"/proc/{worker.process.pid}/fd/{fd}") for fd in (STDOUT, STDERR)]
         ends += [(path, log_end(path)) for path in dict.fromkeys(paths)]
         parts = [f"{where}:\n{end}" for where, end in ends if end]
@@ -221,7 +226,8 @@ class GroupWorkers:
             "EVERSTEP_STEPS_FILE": str(steps_file),
             "EVERSTEP_AGENT_FOLDER": str(self._agent.scratch),
         }
-        # The console shows a repeated traceback only once. A log file gets every traceback.
+        # A script that fails before its first step tends to print the same traceback on every rank
+        # at every restart. Have it shown only once, unless stderr goes to a log file.
         if settings.has_automatic_restarts and not files.log:
             environment["EVERSTEP_SHOW_ONCE"] = "1"
         # If the file cannot be made, restarts are counted as if the worker had made no step.
@@ -259,6 +265,7 @@ class GroupWorkers:
             )
             self._report_gone(local_rank, failure.status, failure, root_cause=failure)
             return None
+        # The rank monitor gets the worker's stderr, to write the stacks there if the worker hangs.
         stderr = STDERR if files.stderr is None else files.stderr
         on_finding = functools.partial(self._on_finding, name)
         monitor.add_rank(monitor_id, process, on_finding, stderr, name)
@@ -284,7 +291,8 @@ class GroupWorkers:
         cpus_by_gpu = self._agent.cpus_by_gpu
         gpu = index_on_node
         if settings.devices:
-            # The devices of the node's earlier groups come first.
+            # Each group has its own share of the node's GPUs. With 4 GPUs to a group, LOCAL_RANK 1
+            # of the second group uses the node's GPU 5.
             gpu += settings.replica_groups.index(self._start.group) * len(settings.devices[0])
         return cpus_by_gpu[gpu] if gpu < len(cpus_by_gpu) else frozenset()
 
@@ -362,13 +370,15 @@ class GroupWorkers:
     ) -> None:
         """Report a worker's end to the agent.
 
-        `failure` is this worker's own failure, and `root_cause` is the first failure in its group.
+        `failure` is this worker's own failure. `root_cause` is the first failure among the group's
+        workers on this node, and may be the same. Both are None after a clean exit.
         """
         detail = ""
         raised = ""
         if root_cause is not None:
             rank = f"rank {root_cause.rank}: " if self._ranks.world_size > 1 else ""
             detail = f"{rank}{root_cause.cause}, {socket.gethostname()}"
+            # Pass the exception on, unless a lost peer or the network seems to have caused it.
             if root_cause.is_of_the_script:
                 raised = root_cause.cause
         gone = WorkerGone(

@@ -4,7 +4,8 @@ The lighthouse coordinates a job: it decides which replica groups train together
 client's WebSocket to it, and a *journal* is the stored record from which it resumes a job.
 
 - `app` is the aiohttp app, and `listener` serves it on one port.
-- `jobs` and `rendezvous` pass each link's messages to the right state machine, which `job` runs.
+- `jobs` passes the messages of replica groups to their job's state machine. `rendezvous` does the
+  same for the messages of nodes. `job` runs one such state machine.
 - `journal` stores what must survive a restart in files, and `etcd` stores it in etcd.
 - `failover` lets the lighthouse run in any *agent*, which is a node's `everstep run`. `door` is the
   agent's port that forwards to the lighthouse. `council_state` replicates the journal among agents.

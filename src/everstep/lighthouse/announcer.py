@@ -15,8 +15,9 @@ from everstep.link.dial import LinkTarget
 from everstep.link.notify import Notification, Sender, explained
 from everstep.settings.config import LighthouseSettings
 
-# The share of the server's time that may go into building the summaries that alarms are found in.
-# To stay below it, `announce` pauses after each job, but never for longer than ASK_S.
+# To find a job's alarms, the server must build the job's summary, and does nothing else meanwhile.
+# That may take this share of its time: if a job took 10 ms, `announce` then pauses for 1 s. No
+# pause is longer than ASK_S.
 CPU_SHARE_MAX = 0.01
 
 log = logging.getLogger("everstep.notify")
@@ -51,14 +52,16 @@ def _announce_job(
     # The job may have been dropped during the last pause.
     if settings.notify is None or job_id not in jobs.names():
         return
-    # Ask for the alarms that are due. The digest identifies the URL or command without revealing
-    # it. `is_beside_lighthouse` says that this sender could not report the lighthouse's death.
+    # Ask for the alarms that are due, as an agent with --notify does. The digest identifies the
+    # URL or command without revealing it. `is_beside_lighthouse` says that this sender would die
+    # with the lighthouse, so reporting that death is left to the agents.
     ask = Ask(
         receiver=settings.notify.digest,
         goodput_min=settings.notify_goodput,
         is_beside_lighthouse=True,
     )
     answer = jobs.alarms(job_id, ask)
+    # Nothing connects to `target`. The text only takes the address and the job's name from it.
     target = LinkTarget(url=url, credentials=Credentials(job_id=job_id, token=settings.token))
     for alarm in answer.alarms:
         sender.send(Notification(alarm, explained(answer.summary, target)))

@@ -23,7 +23,7 @@ Its clients are replica groups (*members*) and *agents*, which are the nodes' `e
 
 If a job token is set, /api and /metrics need the token or a key made from it (link/auth.py). A
 read-only key is not enough for a POST, or for a log with &now=1. With the setting `own_user_reads`,
-this user's processes on this machine may read without a key (same_user.py).
+local processes of the user who runs the lighthouse may read without a key (same_user.py).
 
 In a process that has an event loop, use `Lighthouse` as an async context manager. Otherwise
 `Lighthouse.in_thread` runs it on a thread of its own.
@@ -173,7 +173,10 @@ class Lighthouse:
     async def behind_door(
         self, state: Journals, doors: Callable[[], tuple[str, ...]]
     ) -> AsyncIterator[Callable[[], asyncio.Protocol]]:
-        """Serve under failover, without a port. Yield the protocol factory that door.py uses.
+        """Serve under failover, where the agent's door (door.py) owns the port.
+
+        This yields a factory of asyncio protocols. The door calls it for each connection that it
+        hands to this lighthouse.
 
         `doors` returns each agent's HOST:PORT, beginning with the agent that runs this lighthouse.
         """
@@ -208,8 +211,9 @@ class Lighthouse:
     ) -> web.AppRunner:
         """Build the aiohttp app, and register the shutdown of its parts.
 
-        At shutdown the jobs' state machines are stopped before the links are cut. So the machines
-        get no LinkClosed events, and end as abruptly as in a crash.
+        The exit stack runs in reverse, so at shutdown the jobs' state machines stop before the
+        links are cut. Otherwise the machines would see every link close, as if all members were
+        lost. This way the journals stay as a crash of the lighthouse would leave them.
         """
         token = self._settings.token
         exit_stack = self._exit_stack
@@ -246,7 +250,10 @@ class Lighthouse:
         return f"https://{address}" if self._settings.tls_cert else address
 
     async def deposed(self) -> str:
-        """Wait until this lighthouse loses the lead, and return why. It then sends nothing."""
+        """Wait until this lighthouse loses the lead, and return why. It then sends nothing.
+
+        This returns only if the state is in etcd. Otherwise it waits until it is cancelled.
+        """
         if self._state is not None:
             return await self._state.deposed()
         never: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -438,7 +445,11 @@ def run_until_complete(main: Callable[[], Coroutine[None, None, None]]) -> None:
 
 
 def _bind_socket(settings: LighthouseSettings) -> socket.socket:
-    """Return a socket that is bound, but refuses connections until it listens."""
+    """Return a socket that is bound, but does not listen yet.
+
+    So a port that is in use is noticed at once, and a lighthouse that waits for its election in
+    etcd refuses connections meanwhile.
+    """
     family = socket.AF_INET6 if ":" in settings.bind else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:

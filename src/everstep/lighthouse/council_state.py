@@ -1,7 +1,8 @@
 """Under failover, stores a job's state by replicating it among the job's nodes with Raft.
 
-A record of the job counts as written once a majority of the voters (the agents that run Raft, see
-core/failover/) holds it. So a leader that is cut off sends no message that depends on a new record.
+A *record* is the stored state of the job. It counts as written once a majority of the voters (the
+agents that run Raft, see core/failover/) holds it. A message that depends on a new record is sent
+only after that is written. So a leader that is cut off from the majority sends no such message.
 
 A CouncilState lasts for one Raft term of one leader. It is used like a StateDir or an EtcdState,
 which store the records in a directory or in etcd.
@@ -17,7 +18,8 @@ from everstep.core.messages import JournalRecord
 class CouncilState:
     """Stores the job's record while `raft` leads this term. Create it on the council's event loop.
 
-    `propose` adds a record to Raft's log. Call `settle_writes` after each council event.
+    `propose` adds a record to Raft's log. Call `settle_writes` after each event that the council
+    has handled, since any of them may commit a write or end the lead.
     """
 
     def __init__(self, raft: Raft, propose: Callable[[JournalRecord], None]) -> None:
@@ -26,7 +28,7 @@ class CouncilState:
         self._propose = propose
         self._loop = asyncio.get_running_loop()
         self._is_closed = False
-        # The writes that wait for their commit, by their entries' indexes.
+        # The writes that wait for a majority, by their index in Raft's log.
         self._pending_writes: dict[int, asyncio.Future[None]] = {}
 
     @property
@@ -34,7 +36,7 @@ class CouncilState:
         return not self._is_closed and self._raft.leads and self._raft.term == self._term
 
     def journal(self, job_id: str) -> "CouncilJournal":  # noqa: ARG002 - a council has one job
-        # Each entry of Raft's log holds the whole record, so `raft.entry` keeps only the newest.
+        # Each entry of Raft's log holds the whole record, so Raft keeps only the newest entry.
         entry = self._raft.entry
         why_lost = "it was lost with most of the voters" if entry.is_record_lost else ""
         return CouncilJournal(self, entry.record, why_lost)
@@ -61,6 +63,8 @@ class CouncilState:
     async def _write(self, record: JournalRecord) -> None:
         if not self.leads:
             raise _deposed_error()
+        # Register the future first: with a single voter, `_propose` commits the entry and calls
+        # `settle_writes` before it returns.
         next_index = self._raft.entry.index + 1
         written = self._pending_writes[next_index] = self._loop.create_future()
         self._propose(record)

@@ -8,9 +8,12 @@ An *agent* is a node's `everstep run`. The agents elect a *leader*, which runs t
     anything else                       to the lighthouse: directly if it runs here, and otherwise
                                         through a relay to the leader's door
 
-So workers, agents, `everstep status`, browsers and Prometheus may use any node's address. A node
-that loses power closes no connection, so its peers would wait for TCP's timeouts. To avoid that,
-the door cuts its relays as soon as another agent leads, and their clients connect again.
+A *relay* is a second connection, from this door to the leader's, and all bytes are copied between
+the two. So workers, agents, `everstep status`, browsers and Prometheus may use any node's address.
+
+Suppose that the leader's node loses power. It closes no connection, so the relays' clients would
+wait for TCP's timeouts. The door therefore cuts its relays as soon as another agent leads, and
+their clients connect again.
 
 While nobody leads, a new connection waits for a few seconds. After that a link (the WebSocket of a
 worker or an agent) is closed. Any other request gets a 503 from this agent, with the reason.
@@ -30,7 +33,8 @@ from everstep.link import letters
 from everstep.net.peer_auth import set_tcp_options
 
 FORCE_LEAD_PATH = "/api/v1/force-lead"
-# A relay sends this first. The next door then never relays again, so no loop can form.
+# A relay sends this before the client's bytes. A door that gets it does not relay the connection
+# further. Otherwise two doors that each take the other for the leader would form a loop.
 RELAYED = b"RELAYED "
 # How long an HTTP request and a link wait for a leader. Both times suffice for an election.
 REQUEST_WAIT_S = 3.0
@@ -89,7 +93,7 @@ class Door:
         await asyncio.gather(*self._routing_tasks, return_exceptions=True)
 
     def set_destination(self, destination: Here | Peer | None) -> None:
-        """Set where the lighthouse is. None means that this is not known.
+        """Set where the lighthouse is: `Here`, in another agent (a `Peer`), or unknown (None).
 
         With None, the existing relays stay open. The lighthouse may still be alive, and would evict
         any group whose connection was cut.
@@ -151,8 +155,13 @@ class Door:
                 await self._relay(connection, destination)
 
     async def _relay(self, connection: "_NewConnection", leader: Peer) -> None:
-        """Try once to connect the client with the leader's door."""
+        """Try once to connect the client with the leader's door.
+
+        If that fails, pause before returning, since the caller tries again at once. A change of
+        the destination ends both the attempt and the pause.
+        """
         changed = self._destination_changed
+        # `upstream` is the connection to the leader. The client's connection becomes its other end.
         upstream = _RelayEnd(lambda: self._relays.pop(upstream, None))
         connecting = asyncio.ensure_future(
             asyncio.get_running_loop().create_connection(
@@ -261,9 +270,11 @@ class _RelayEnd(asyncio.Protocol):
             self._other_transport.write(data)
 
     def eof_received(self) -> bool:
-        """End only this direction. A full close could reset the connection, and lose data.
+        """Pass the end-of-file on to the other connection, and leave the way back open.
 
-        The result tells asyncio whether to keep this connection open for writing.
+        Closing both directions could reset the connection, and lose data that is still on its way.
+        True tells asyncio to keep this connection open for writing. False closes it: both sides
+        have finished sending, or the other connection is gone.
         """
         self._has_received_eof = True
         if self._other is None or self._other._has_received_eof or self._other_transport is None:
@@ -277,6 +288,8 @@ class _RelayEnd(asyncio.Protocol):
         if self._other_transport is not None:
             self._other_transport.close()
 
+    # asyncio calls these two when this connection's write buffer is full, and when it has drained.
+    # Meanwhile the other connection is not read, so a slow receiver cannot fill our memory.
     def pause_writing(self) -> None:
         if self._other_transport is not None:
             self._other_transport.pause_reading()

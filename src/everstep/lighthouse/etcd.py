@@ -1,15 +1,17 @@
 """Stores the jobs' state in etcd, and elects which of several lighthouses leads.
 
-The lighthouse that creates the key PREFIX/leader leads while the key's lease lives. The others
-stand by.
+Two ideas of etcd matter here. A *lease* expires unless it is renewed, and etcd then deletes the
+keys that are attached to it. The *revision* is a counter that rises with every change in etcd. Each
+key remembers the revision in which it was created, and the one in which it was last modified.
 
-A *record* is the stored state of one job. The leader writes each record in a transaction that
-checks the revisions of the leader key and of the record. So a delayed write cannot overwrite a
-newer one, and a lighthouse whose lease has expired cannot write at all. Messages that depend on a
-record are sent after it is written. Nothing is sent once the lease has expired by the local clock.
+The lighthouse that creates the key PREFIX/leader leads until that key's lease expires. The others
+stand by. The leader also tracks the lease on its own clock, and sends nothing after it has expired.
 
-This module talks to etcd's JSON gateway. It compresses the records, since by default etcd accepts
-requests up to 1.5 MB only.
+A *record* is the stored state of one job, under the key PREFIX/jobs/JOB. Messages that depend on a
+record are sent only after it is written, and only the leader can write it (`EtcdState.write`).
+
+This module talks to etcd's JSON gateway, which offers etcd's API over HTTP. In this file, a
+*member* is a server of the etcd cluster, and not a replica group.
 """
 
 import asyncio
@@ -48,7 +50,8 @@ RENEW_INTERVAL_S = 0.5
 POLL_INTERVAL_S = 0.2
 # The timeout of a request to one member of the etcd cluster. After it the next member is asked.
 REQUEST_TIMEOUT_S = 1.0
-# Each record may have 1.5 MB, and REQUEST_TIMEOUT_S must suffice for a whole page.
+# A new leader reads this many records with each request. The number is small, since each record may
+# have 1.5 MB, and the answer must arrive within REQUEST_TIMEOUT_S.
 RECORDS_PER_PAGE = 4
 # A record's write is tried this many times if its key has another revision than expected.
 TRIES_MAX = 5
@@ -59,7 +62,9 @@ NO_LOGIN_ADVICE = (
     "Everstep cannot log in as a user of etcd; use an etcd without `auth enable`, and let it ask "
     "for client certificates (&cert=FILE&key=FILE)"
 )
-# The DER encodings of two X.509 object identifiers: extendedKeyUsage, and its value clientAuth.
+# If a certificate restricts what it may be used for, it contains the bytes EXTENDED_KEY_USAGE. If
+# use by a client is among the permitted uses, it also contains CLIENT_AUTH. These are the DER
+# encodings of the X.509 object identifiers extendedKeyUsage and clientAuth.
 EXTENDED_KEY_USAGE = bytes.fromhex("0603551d25")
 CLIENT_AUTH = bytes.fromhex("06082b06010505070302")
 
@@ -161,16 +166,18 @@ class Etcd:
     def _gateway_is_locked_out(self, member: tuple[str, int], reply: _Reply) -> bool:
         """Return whether a failed request is explained by the server's certificate.
 
-        etcd's JSON gateway forwards each request to etcd, with the server's certificate as its
-        client certificate. If that certificate is not valid for clients, the status is 503. An
-        unhealthy etcd also answers 503, but then its /health fails too.
+        The JSON gateway is itself a client of etcd, and presents the server's certificate there.
+        Suppose that etcd asks for client certificates, and the server's is not valid for clients.
+        Then etcd rejects its own gateway, and every request gets the status 503. An unhealthy etcd
+        answers 503 as well, but then /health fails too, which tells the two cases apart.
         """
         is_only_for_servers = (
             EXTENDED_KEY_USAGE in reply.certificate and CLIENT_AUTH not in reply.certificate
         )
         if reply.status != http.client.SERVICE_UNAVAILABLE or not is_only_for_servers:
             return False
-        # An error text with "etcdserver:" comes from etcd itself, so the gateway has reached it.
+        # If we got this far without a certificate of our own, etcd asks for none. And an error text
+        # with "etcdserver:" comes from etcd itself, so the gateway has reached it.
         if not self._has_certificate or "etcdserver:" in reply.text:
             return False
         return self._request(member, "GET", "/health", None).status == http.client.OK
@@ -207,8 +214,10 @@ class EtcdState:
         self._leader_key = _base64(f"{self._etcd.prefix}/leader")
         self._jobs_prefix = f"{self._etcd.prefix}/jobs/"
         self._lease = ""
-        # This lighthouse created the leader's key in this revision.
+        # The revision in which this lighthouse created the leader key. If the key has another
+        # creation revision, or is gone, this lighthouse has lost the lead.
         self._election_revision = ""
+        # When the lease expires, on the clock of `_now`.
         self._lease_deadline = 0.0
         # This is set when the state is closed, or when this lighthouse has lost the lead.
         self._stopped = threading.Event()
@@ -260,6 +269,11 @@ class EtcdState:
         """
         key = _base64(self._jobs_prefix + job_id)
         value = _packed(record)
+        # etcd writes the record only under two conditions:
+        # - The leader key is still ours. So a lighthouse whose lease has expired cannot write.
+        # - The record is still the one that we know. So a request that was delayed in the network
+        #   cannot overwrite a newer record.
+        # Otherwise etcd returns both keys, which shows which condition has failed.
         read_both = [{"request_range": {"key": self._leader_key}}, {"request_range": {"key": key}}]
         for _ in range(TRIES_MAX):
             revision = self._records.get(job_id, _NO_RECORD).revision
@@ -282,8 +296,8 @@ class EtcdState:
             if leader.get("create_revision") != self._election_revision:
                 self._stopped.set()
                 raise OSError("another lighthouse leads")
-            # We still lead, so an earlier write of ours was done although its answer never came.
-            # Try again on top of that revision.
+            # We still lead, so it is the record that has changed: etcd has executed an earlier
+            # write of ours, whose answer was lost. Note the record's revision, and try again.
             self._records[job_id] = _StoredRecord(
                 found.get("value", ""), found.get("mod_revision", "0")
             )
@@ -341,7 +355,8 @@ class EtcdState:
         """
         self._records.clear()
         key = self._jobs_prefix
-        # This is the first key that sorts after all keys with the jobs' prefix.
+        # The range ends at the first key that sorts after all keys with the prefix. For the prefix
+        # "everstep/jobs/" that is "everstep/jobs0", since "0" follows "/" in ASCII.
         end = self._jobs_prefix[:-1] + chr(ord("/") + 1)
         while True:
             page_request = {
@@ -365,8 +380,9 @@ class EtcdState:
         requested_at = _now()
         answer = self._etcd.call("lease/keepalive", {"ID": self._lease})
         if not self.leads or int(answer.get("result", {}).get("TTL", "0")) <= 0:
-            # The lead also ends if the lease was renewed but the answer came too late, since
-            # messages may have been dropped while `leads` was False.
+            # A TTL of 0 means that the lease has expired in etcd. But the lead also ends if etcd
+            # has renewed it, and the answer came after our own deadline. `leads` was False in
+            # between, so the server may have dropped messages, and cannot simply go on.
             self._stopped.set()
             raise OSError("its lease had expired")
         self._lease_deadline = requested_at + LEASE_S
@@ -389,7 +405,8 @@ class EtcdState:
 class EtcdJournal:
     """One job's journal in etcd. It is used like a `journal.Journal`."""
 
-    # This stays empty: for an unreadable record `load` raises, and does not treat it as lost.
+    # A file journal says here why it has set a damaged record aside. In etcd, `load` raises for a
+    # damaged record instead, so this stays empty.
     why_lost = ""
     # The advice to the operator if a write fails.
     remedy = "check etcd"
@@ -410,6 +427,7 @@ class EtcdJournal:
 
 
 def _packed(record: JournalRecord) -> str:
+    """Encode and compress a record. By default etcd accepts requests up to 1.5 MB only."""
     return base64.b64encode(
         zlib.compress(FORMAT + encode_record(record), zlib.Z_BEST_SPEED)
     ).decode()

@@ -31,6 +31,7 @@ KEEPALIVE_S = 10.0
 # A reader that reads no data for this long is disconnected.
 WRITE_TIMEOUT_S = 30.0
 
+# Returns the status of the job with this id, or None if the job is not served.
 Snapshot = Callable[[str], "dict[str, object] | None"]
 
 
@@ -38,6 +39,7 @@ class Feed:
     """One job's event log and its readers. When the job starts again, only `log` is replaced."""
 
     def __init__(self) -> None:
+        # This is None if a reader has subscribed before the job has started.
         self.log: EventLog | None = None
         # Each group's state, timeline and failures, as derived from the events.
         self.chronicle = Chronicle()
@@ -63,8 +65,8 @@ class Feed:
 class EventStreams:
     """The feeds of all jobs. Use it on the server's loop only.
 
-    `snapshot` returns a job's status, or None for a job that this lighthouse does not serve. The
-    lighthouse may *drop* an idle job (jobs.py), and then no longer serves it.
+    A job is *served* while the lighthouse runs its state machine. The lighthouse may *drop* an idle
+    job (jobs.py), and then no longer serves it. `kept_max` limits the events in each job's log.
     """
 
     def __init__(self, snapshot: Snapshot, kept_max: int) -> None:
@@ -166,8 +168,9 @@ class EventStreams:
         """Write the events after `cursor`, or a `resync` if the log does not have that cursor."""
         # A line that begins with a colon is a comment, which the reader ignores.
         await write(response, b": everstep events\n\n")
-        # A resync at the first read is due to the cursor that the reader came with. After that read
-        # the cursor is one of the log's own, so a later resync has another reason.
+        # A `resync` event says why it was sent. At the first read, the reader has come with no
+        # cursor, or with one that this log does not have. At a later read the cursor was valid
+        # before, so the log has been replaced, or has discarded the reader's next event.
         first_reason = "the log does not reach back so far" if cursor else "subscribed"
         later_reason = "the lighthouse started this job again, or the reader fell behind"
         is_first_read = True

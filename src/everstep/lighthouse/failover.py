@@ -1,4 +1,4 @@
-"""Lets this node take over the lighthouse (the job's coordinating server) if its node fails.
+"""Lets this node run the lighthouse (the job's coordinating server) if the present host fails.
 
 The job's agents (the nodes' `everstep run`) form a *council*, which elects a leader with Raft
 (core/failover/council.py). While this agent leads, it runs a lighthouse, which starts from the job
@@ -56,6 +56,7 @@ class Standing:
     voters: tuple[Peer, ...]
     # This agent is one of the `voters`.
     is_voter: bool
+    # Whether the job is new, trains or has ended.
     phase: JobPhase
     without_leader_s: float
     # A message for the operator: why there is no leader, and what to do. It is "" while there is a
@@ -87,12 +88,13 @@ class FailoverNode:
         self._listener = listener
         self._target = target
         self._settings = settings
+        # This sends and receives the *letters*: the messages between the job's agents.
         self._letters = Letters(target.credentials.job_id, settings.token, self._on_network_event)
         self._endpoint_names = EndpointNames(config.endpoints, self._receive)
         # These two are set only while this agent leads, and are new in each Raft term.
         self._state: CouncilState | None = None
         self._lighthouse: Lighthouse | None = None
-        # When this is set, a lighthouse must start or stop.
+        # This is set when this agent has won or lost the lead, so a lighthouse must start or stop.
         self._lead_changed = asyncio.Event()
 
     @property
@@ -189,11 +191,12 @@ class FailoverNode:
         self._driver.attach(self._loop)
 
     def _on_network_event(self, event: Event) -> None:
-        """Pass an event from the network to the council. A `Letter` is another agent's message.
+        """Pass an event from the network to the council.
 
-        An agent of another council may belong to this job, and only spell `--rdzv-endpoint`
-        differently. While no group holds state, this agent may still move to that council, so the
-        two spellings are resolved and compared.
+        The council tells jobs apart by the text of `--rdzv-endpoint`. Suppose that one node was
+        given `node0` and another `10.0.0.1`, which is the same host. They would stay in two
+        councils. So for a letter from another council, both sides' names are resolved and compared.
+        That is done only while no group holds state, since later this agent may not switch.
         """
         self._receive(event)
         council = self._council
@@ -238,9 +241,11 @@ class FailoverNode:
         if state is not None and raft.leads:
             state.settle_writes()
         elif state is not None:
-            # `state.leads` asks the Raft that the state was made with. That is no longer `raft` if
-            # this agent has joined another council, so the state must be closed explicitly.
+            # This agent has lost the lead, and `state` may not notice by itself. An agent that
+            # joins another council gets a new Raft object, while `state` still asks the old one,
+            # which may still say that it leads.
             state.close()
+        # If this agent leads, `_lead_one_term` sets the destination once the lighthouse runs.
         if not raft.leads:
             self._door.set_destination(raft.leader)
         has_lost_lead = state is not None and not state.leads
@@ -275,6 +280,8 @@ class FailoverNode:
                     state.close()
                     self._lighthouse = None
                     raft = self._council.raft
+                    # This agent may lead again already, in a newer term. New connections then wait
+                    # for that term's lighthouse.
                     self._door.set_destination(None if raft.leads else raft.leader)
         finally:
             self._state = None
@@ -314,6 +321,8 @@ class FailoverNode:
         council = self._council
         command = self._target.command("force-lead")
         if not council.id:
+            # This agent has found no council yet. `silent` are the addresses at which it remembers
+            # voters of this job, and where a council may still exist.
             silent = council.search.silent_voters
             # `founds_after_s` is None if this node is not at an address of `--rdzv-endpoint`. Such
             # a node never starts a council of its own accord.
@@ -374,7 +383,11 @@ class FailoverNode:
 
 
 def _closing_response(status: int, text: str) -> web.Response:
-    """Return a response that closes its connection, since the door routes only new ones."""
+    """Return a response that closes its connection.
+
+    The door routes a connection only once. If this one stayed open, the client's next requests
+    would come to this agent's own handlers again, even when there is a lighthouse.
+    """
     response = web.Response(status=status, text=text + "\n")
     response.force_close()
     return response

@@ -38,14 +38,16 @@ from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
-# How long a newly started lighthouse waits for a member that the others report as gone, if there
-# are standby lighthouses. It is below JobConfig's default, since members then reconnect sooner.
+# A newly started lighthouse waits for the members in its journal to reconnect. For a member that
+# the others report as gone it waits only briefly, but longer than a member's pause between two
+# tries. With standby lighthouses those pauses are shorter (link/client.py), so this time suffices.
 GONE_RETURN_WITH_STANDBYS_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
-# A quorum id contains a number called its *epoch*. A restarted lighthouse avoids reusing ids by
-# raising the epoch above the number of seconds since this Unix time.
+# A quorum id must never be used twice, even if a restarted lighthouse has an outdated journal. So
+# the id begins with a number, its *epoch*, which a restart raises above the number of seconds since
+# this Unix time.
 START_OF_2026 = 1_767_225_600
-# The maximum epoch from the clock. It leaves room for later epochs even if the clock is far ahead.
+# Those seconds are capped, so that a clock that is far ahead leaves room for later epochs.
 CLOCK_EPOCH_MAX = 1 << 30
 # An event's log line is repeated only after this time, unless its fields have changed.
 LOG_REPEAT_S = 60.0
@@ -54,8 +56,9 @@ log = logging.getLogger("everstep.lighthouse")
 
 
 class _PersistMark(NamedTuple):
-    """Takes the place of a Persist in the queue, and blocks it until that record is durable."""
+    """Stands for a Persist in the queue. The effects behind it wait until its record is on disk."""
 
+    # A job's Persist effects are numbered from 1.
     number: int
 
 
@@ -138,7 +141,8 @@ class Job(Generic[MachineT]):
         self._queue: collections.deque[Effect | _PersistMark | asyncio.Future[None]] = (
             collections.deque()
         )
-        # The numbers of the newest Persist, and of the newest one that is durable.
+        # The numbers of the newest Persist, and of the newest one that is durable. If Persists 2
+        # and 3 arrive while 1 is being written, only 3 is written next, and that releases both.
         self._newest_number = 0
         self._durable_number = 0
         self._newest_record: JournalRecord | None = None
@@ -185,7 +189,8 @@ class Job(Generic[MachineT]):
     def is_forgettable(self) -> bool:
         """True if the job may be dropped from memory.
 
-        It must be over, or else have no open links and a journal that is up to date.
+        That is so if the job is over. It is also so if nobody is connected and its journal is up to
+        date, since the job can then be loaded again when a member comes back.
         """
         is_journal_current = self._journal is not None and not self._queue
         return self.is_over or (is_journal_current and not self.open_links)
@@ -260,6 +265,7 @@ class Job(Generic[MachineT]):
             try:
                 await loop.run_in_executor(self._executor, journal.write, record)
             except OSError as error:
+                # The job may have been closed during the write, which mypy cannot see.
                 if self._is_closed:
                     break  # type: ignore[unreachable]
                 self._report_write_failure(journal, error)
@@ -272,7 +278,7 @@ class Job(Generic[MachineT]):
         try:
             self._drain_queue()
         except Exception as error:
-            # As in `receive`, the bug ends only this job. Nobody would see this task's error.
+            # Nobody reads this task's result, so a bug must be handled here, as in `receive`.
             self._crashed(error)
 
     def _report_write_failure(self, journal: AnyJournal, error: OSError) -> None:
@@ -281,6 +287,7 @@ class Job(Generic[MachineT]):
         fields: dict[str, object] = {"journal": str(journal), "error": str(error)}
         fields["remedy"] = f"{remedy}; the job waits meanwhile"
         was_logged = self._log_event("journal not written", fields, logging.ERROR)
+        # The write is retried twice a second. Tell the members only as often as the log.
         if was_logged:
             why = error.strerror or str(error)
             self._server.send(

@@ -1,7 +1,10 @@
 """The jobs that a lighthouse serves: routes clients' messages and operators' requests to them.
 
 A job's state machine is started when its first *link* (a client's WebSocket) opens. After a bug it
-is started again from the last record in the job's journal.
+is started again from the last *record*, the job's state as its journal has stored it.
+
+A job stays in memory after its links have closed. Only when the lighthouse has reached its limit of
+jobs does it *drop* an idle one, to make room for a new one.
 """
 
 import asyncio
@@ -55,7 +58,10 @@ class NotDurable(Exception):
 
 
 class Jobs:
-    """Passes the events of members' links to their jobs. It is the server's LinkListener.
+    """Passes the events of members' links to their jobs.
+
+    The LinkServer (link/server.py) calls `admit`, `opened`, `message` and `closed`. The links of
+    agents go to `rendezvous` instead.
 
     If `state` is None, the jobs have no journals and are kept in memory only. Under failover,
     `doors` returns the agents' addresses, beginning with the agent that runs this lighthouse.
@@ -78,13 +84,15 @@ class Jobs:
         self._job_of: dict[int, LighthouseJob] = {}
         # Without journals, a job that crashed starts again from these records.
         self._records_of_crashed: dict[str, JournalRecord] = {}
-        # The jobs that were started from a record, and when. Their nodes may be about to come back.
+        # The jobs that were started from a record, and when. For a short time after that, their
+        # rendezvous wait for the nodes to reconnect (rendezvous.py).
         self.restored_at: dict[str, float] = {}
         self.rendezvous = RendezvousServer(settings, self)
         # The tasks that are closing dropped jobs. A job cannot start again until it is closed.
         self._closing: dict[str, asyncio.Task[None]] = {}
-        # Orders to agents and alarms for people are kept outside of the job, so they survive a
-        # crash of its state machine. The links of its agents survive that too.
+        # For each job, the orders to its agents (such as kill or restart), and its alarms for
+        # people. They are kept outside of the `Job`, so they survive a crash of its state machine,
+        # as the agents' links do.
         self._orders: dict[str, Orders] = {}
         self._alarms: dict[str, Alarms] = {}
         self.streams = EventStreams(self._status_of, settings.events_kept_max)
@@ -172,6 +180,7 @@ class Jobs:
         job = self._jobs.get(job_id)
         if job is None:
             raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
+        # These are the quorum's groups, and also the absent groups that may still hold state.
         members = job.machine.members()
         orders = self.orders(job_id)
         status: Any = self._status_of(job_id)
@@ -183,6 +192,7 @@ class Jobs:
                 answer = orders.restart(name, status, is_forced=is_forced)
                 self.streams.note_restart(job_id, name)
                 return answer
+            # A group that does not train reaches no step boundary, so its agent must end it.
             case "drain" if name not in members:
                 if outsider_answer := orders.drain_outsider(name, status, grace_s):
                     return outsider_answer
@@ -190,7 +200,8 @@ class Jobs:
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
                 )
-            # A group is missed if the job waits for it, or if it may hold state outside the quorum.
+            # A group is *missed* if the job waits for it, or if it may hold state outside the
+            # quorum. To drain such a group is to stop waiting for it.
             case "drain" if job.machine.is_missed(name, time.monotonic()):
                 job.receive(DrainGroup(name))
                 answer = f"group {name} is given up: the job does not wait for it any more"
@@ -214,7 +225,7 @@ class Jobs:
                 answer = f"the state of group {name} is kept; the other groups take it over"
             case "stop":
                 orders.stop(members, status, grace_s)
-                # Seating is the rendezvous in which `--replica-groups auto` gives nodes a group.
+                # With `--replica-groups auto`, nodes may still wait for a *seat*: their group.
                 was_seating = self.rendezvous.stop_seating(job_id, STOPPED)
                 for group in members:
                     job.receive(DrainGroup(group, is_stop=True))
@@ -271,6 +282,7 @@ class Jobs:
 
     def opened(self, link: int, job_id: str) -> None:
         job = self._jobs.get(job_id)
+        # The job may have crashed or been dropped since `admit` accepted this client.
         if job is None:
             assert self._server is not None
             self._server.close_link(link, "the lighthouse is about to load this job again")
@@ -310,12 +322,14 @@ class Jobs:
         job = Job(job_id, machine, self._server, self._crashed, publish, journal, self._executor)
         self._jobs[job_id] = job
         job.start()
-        # Connected agents do not report their workers again, so replay their last reports.
+        # After a crash of the job, its agents are still connected, and do not report their workers
+        # again. So the new state machine gets their last reports from here.
         for message in self.rendezvous.last_worker_reports(job_id):
             job.receive(message)
 
     def _publish(self, job_id: str, append: Callable[[JobEvent], None], event: JobEvent) -> None:
         append(event)
+        # A group that is busy outside the quorum may never hear of the end. Its agent must end it.
         if event.kind is EventKind.JOB_ENDED:
             grace_s = self._jobs[job_id].machine.drain_grace_s()
             self.orders(job_id).job_ended(lambda: self._status_of(job_id), grace_s)

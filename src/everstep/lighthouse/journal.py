@@ -6,10 +6,13 @@ The file is called the job's *journal*.
 Each record is written to a new file, which atomically replaces the old one. So a crash leaves the
 old or the new record, intact. journal_formats.py defines the bytes.
 
-A damaged file is copied to NAME.damaged, and the lighthouse learns the job's state from its replica
-groups instead. Even an intact file may be outdated, which only the groups' reports can show
-(core/lighthouse/strangers.py); the file's times, mode and owner prove nothing. A file from a newer
-release is left alone, and its job is refused.
+A file that the lighthouse finds may be damaged, too new or outdated:
+
+- A damaged file is copied to NAME.damaged, and the lighthouse learns the job's state from the
+  replica groups instead.
+- A file from a newer release is left alone, and its job is refused.
+- An outdated file, such as a copy from a backup, is not detected here: a file's times, mode and
+  owner prove nothing. Only the groups' reports can show it (core/lighthouse/strangers.py).
 """
 
 import asyncio
@@ -37,7 +40,8 @@ from everstep.lighthouse.journal_formats import (
 from everstep.net import fork_guard
 
 _FILE_NAME_BYTES_MAX = 200
-# A name that is cut leaves this many characters for its digest and its fixed parts.
+# A long job id gives the name "job-ID+DIGEST.journal". The id is cut, so that this many characters
+# remain for the digest and the fixed parts.
 _DIGEST_ROOM = 40
 
 log = logging.getLogger("everstep.lighthouse")
@@ -66,7 +70,8 @@ class Journals(Protocol):
 class StateDir:
     """The directory of a lighthouse's journals. While it is open, no other lighthouse can open it.
 
-    EtcdState (etcd.py) has the same methods.
+    It is used like an EtcdState (etcd.py), where lighthouses elect a leader. Here the one that has
+    locked the directory leads, until it closes it.
     """
 
     leads = True
@@ -155,7 +160,9 @@ class Journal:
         self._damaged_copy: Path | None = None
 
     def load(self) -> JournalRecord | None:
-        """Return the last record. None means a new job, or a damaged file if `why_lost` is set.
+        """Return the last record, or None if there is no file or it is damaged.
+
+        For a damaged file this also sets `why_lost`.
 
         Raises ConfigError if the file cannot be read, is from a newer release, or belongs to
         another job. Nothing on disk is changed.
@@ -202,7 +209,7 @@ class Journal:
 
         If it were moved instead, a crash could leave no file at all, and the job would seem new.
         """
-        # Somebody may have moved it meanwhile.
+        # Somebody may have moved the damaged file away since `load`.
         if self._damaged_copy is not None and self.path.exists():
             self._damaged_copy.write_bytes(self.path.read_bytes())
         self._damaged_copy = None
@@ -221,7 +228,8 @@ class Journal:
 def _file_name(job_id: str) -> str:
     """Return a name that is safe on every file system, and that no other job id shares.
 
-    A name that is too long or has capitals is cut and lowercased, and a digest keeps it unique.
+    Some file systems ignore case, so "Run" and "run" would share a file. A name that has capitals,
+    or is too long, is therefore lowercased and cut, and a digest of the job id keeps it unique.
     """
     name = quote(job_id, safe="")
     if len(name) > _FILE_NAME_BYTES_MAX or name != name.lower():
