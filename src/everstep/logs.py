@@ -1,8 +1,8 @@
 """Formats Everstep's log lines, as text or as one JSON object a line.
 
-A worker's lines name its job, its group and its step. The library logs to the loggers
-`everstep`, `everstep.link` and `everstep.lighthouse`, and configures none of them. A script that
-has no logging set-up of its own can call `configure_logging`.
+A worker's lines name its job, its group and its step. The library logs to the logger `everstep`
+and to its children, such as `everstep.link`, and configures none of them. A script that has no
+logging set-up of its own can call `configure_logging`.
 """
 
 import json
@@ -34,6 +34,8 @@ class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]
         job_id, group, rank, step = self._get_context()
         context = {"job_id": job_id, "replica_id": group, "group_rank": rank, "step": step}
         extra = kwargs.get("extra") or {}
+        # `logging` turns these two keys into attributes of the record, which JsonFormatter reads:
+        # the fields for the JSON object, and the message without the prefix.
         kwargs["extra"] = {
             "everstep": context | extra.get("everstep", {}),
             "everstep_text": str(msg),

@@ -77,9 +77,9 @@ def target(
 ) -> LinkTarget:
     """Return the lighthouse and the job to talk to.
 
-    An argument that is None is taken from the environment. If no lighthouse is given either way,
-    this uses the one that this user's `everstep run` has started on this machine. Raises
-    ConfigError if there is none, or if several match.
+    An argument that is None is taken from the environment. If neither names a lighthouse, this
+    looks for a *local* one: a lighthouse that this user's `everstep run` has started on this
+    machine. Raises ConfigError if there is none, or if several match.
     """
     # The Manager's settings require a group name. Any name will do, since it is not used here.
     settings = manager_settings(
@@ -94,6 +94,8 @@ def target(
     job = settings.job_id
     token = settings.token
     given_job = named_job(job_id)
+    # For each local lighthouse, the agent has left a file with its address and its job, and with
+    # where to find its token. That file fills in what the user has not given.
     lacks_token_or_url = token is None or url is None
     local = _find_local_lighthouse(url, given_job) if lacks_token_or_url else None
     if local is not None:
@@ -101,7 +103,8 @@ def target(
         if token is None and url is None and local.token_file:
             token = job_token(token_file=local.token_file)
         url = url or local.url
-        # A private lighthouse listens on loopback only. All those of one user share one token.
+        # A private lighthouse is one that listens on loopback only. `own_token` is the token that
+        # Everstep has made for all private lighthouses of this user.
         if token is None and local.is_private:
             token = local_lighthouses.own_token().encode()
         # The settings have the job id "default" if the user has named no job.
@@ -131,7 +134,7 @@ def target(
 
 
 def _find_local_lighthouse(url: str | None, job_id: str | None) -> LocalLighthouse | None:
-    """Return this user's local lighthouse at `url`, or else the one that serves `job_id`.
+    """Return the local lighthouse at `url`. If `url` is None, return the one that serves `job_id`.
 
     A `job_id` of None matches every job. Raises ConfigError if several lighthouses match.
     """

@@ -1,4 +1,7 @@
-"""Finds a page or a section of the manual, and lays it out for a terminal."""
+"""Implements `everstep help`: finds a part of the manual, and lays it out for a terminal.
+
+The manual is README.md and docs/*.md. Each of those files is a *page*.
+"""
 
 import difflib
 import itertools
@@ -12,7 +15,7 @@ from typing import NamedTuple
 from everstep.errors import ConfigError
 
 HEADING = re.compile(r"(#+) (.+)")
-# A bar with a backslash before it is part of a cell.
+# This matches the `|` between two cells of a table. An escaped `\|` is part of a cell's text.
 CELL_BORDER = re.compile(r"(?<!\\)\|")
 
 
@@ -51,6 +54,7 @@ def look_up(topic: str, width: int) -> str:
     name = "-".join(_words(Path(file).name.removesuffix(".md")))
     if name in pages and not anchor:
         return _render(next(_sections(name, pages[name])), width)
+    # For `run.md#upgrade` only the page "run" is searched, and for plain words all pages are.
     searched = {name: pages[name]} if name in pages else pages
     found = [
         section
@@ -79,7 +83,7 @@ def _pages() -> dict[str, Path]:
 
 
 def _sections(page: str, path: Path) -> Iterator[Section]:
-    """Yield the whole page first, and then its sections and their subsections."""
+    """Yield a Section for each heading. The first one, under the title, is the whole page."""
     lines = path.read_text(encoding="utf-8").splitlines()
     headings: list[_Heading] = []
     for number, (line, is_code) in enumerate(_with_code_flags(lines)):

@@ -1,7 +1,8 @@
 """Notes from workers to their agent (the node's `everstep run`), which acts on them or prints them.
 
-Notes are files, so that they outlive the worker, and work even if a shell stands between the agent
-and the script. This module imports next to nothing, since every worker needs it.
+Each note is a file in the agent's folder, which EVERSTEP_AGENT_FOLDER names. So a note outlives the
+worker, and arrives even if the agent has started the script through a shell. This module imports
+next to nothing, since every worker needs it.
 """
 
 import contextlib
@@ -21,7 +22,10 @@ _SHOWN_PREFIX = "shown-"
 
 
 def ask_for_groups() -> bool:
-    """Ask the agent to restart the workers as replica groups. Return False if that fails."""
+    """Ask the agent to restart the workers as replica groups. Return False if that fails.
+
+    By default the agent starts them as one torch.distributed world (engine/regrouping.py).
+    """
     return _write(_WANTS_GROUPS, "")
 
 
@@ -46,10 +50,11 @@ def note_saved(step: int) -> None:
 def was_shown_before(error: BaseException) -> bool:
     """Return whether another worker of this agent has shown this exception, at the same lines.
 
-    This applies only before a worker's first step, where every rank tends to raise the same
-    exception at every start. If no worker has shown it yet, this call marks it as shown.
+    A typo in the script makes every rank raise the same exception at every start, and one traceback
+    is enough. So the first caller gets False and shows it, and all later callers get True. A worker
+    that has committed a step always gets False.
     """
-    # This is the worker's progress file, or "" unless the agent wants repeated tracebacks hidden.
+    # This is the worker's progress file (steps_file.py). It is "" if no traceback is to be hidden.
     steps_file = show_once_steps_file()
     if not steps_file:
         return False

@@ -1,13 +1,16 @@
 """Sends a worker's calculated time limits and its script's requests to the agent, through a pipe.
 
-Heartbeats go through shared memory instead (page.py), which has no room for these messages.
+Both come from a RankMonitorClient (client.py). Heartbeats do not use the pipe. They go
+through shared memory (page.py), which has no room for these messages.
+
 All workers of a node write into one pipe, and reader.py reads it. Each line is one JSON object:
 
     {"pid": 12, "timeouts": {"step": 30.0}}                  These limits replace the earlier ones.
     {"pid": 12, "timeouts": {"save": 90.0}, "adds": true}    These limits join the earlier ones.
     {"pid": 12, "action": "ExcludeThisNode", "reason": "..."}
 
-No line may be longer than PIPE_BUF, since only writes up to that size are atomic.
+No line may be longer than PIPE_BUF (4096 bytes), or the kernel could mix it with another worker's.
+So a long list of limits is split over several lines, and all but the first have "adds".
 """
 
 import json

@@ -3,17 +3,14 @@
 They go into the *page*: memory that this process shares with its agent, the node's `everstep run`.
 Each `with es.section(name):` has a row in it (page.py).
 
-Each event is a write of one 64-bit word, which is atomic and so needs no lock. A signal handler
-cannot interrupt an update halfway either, since CPython runs handlers only where a call begins or
-returns. The methods that run in every step call the clock first, and only then change the page and
-their own fields.
+A process begins with a private page that nobody reads. Its first heartbeat or section switches to
+the agent's page, if there is an agent (`attach`). A forked child, such as a DataLoader worker, goes
+back to a private page, so that its activity cannot hide a hang of its parent.
 
-Without an agent, everything goes to a page that nobody reads. The same holds in a forked child,
-such as a DataLoader worker, so that a child's activity cannot hide a hang of its parent.
-
-EVERSTEP_MONITOR names the page and a pipe to the agent, as two paths under the agent's
-/proc/PID/fd. Both files are anonymous, so nothing is left behind, even after a crash. If anything
-is wrong with them, one warning is logged, and the script goes on unwatched.
+A heartbeat, or the start or end of a section, is a write of one 64-bit word. That is atomic, and so
+needs no lock. A signal handler that raises cannot leave an update half done either. CPython runs
+handlers only at calls and in loops. So the methods that run in every step call the clock first, and
+then change the page and their own fields by plain assignments.
 """
 
 import functools
@@ -51,7 +48,11 @@ _warned_of: set[str] = set()
 
 
 class _AtThreadEnd:
-    """Calls a function when a thread ends. Only that thread's local storage may refer to it."""
+    """Calls a function when a thread ends.
+
+    Store this object in a `threading.local`, and nowhere else. Python deletes a thread's local
+    values when the thread ends, which runs `__del__`.
+    """
 
     def __init__(self, call: Callable[[], None]) -> None:
         self._call = call
@@ -70,6 +71,7 @@ class Beats:
 
         # The lock is held while a row is allocated, and while the page is replaced.
         self._lock = threading.Lock()
+        # `_rows[n]` is the section that writes into row n of the page.
         self._rows: list[SectionHandle] = []
         self._flags_by_name: dict[str, int] = {UNWATCHED: page.FLAG_JUDGED}
         self._has_warned_of_names = False
@@ -83,7 +85,8 @@ class Beats:
         self._last_beat_at = 0
         # This starts at -1, since the first heartbeat completes no interval.
         self._beat_intervals = -1
-        # For speed, an interval is noted only if it exceeds the threshold, or a refresh is due.
+        # For speed, the Track is told of an interval only if it exceeds `_threshold_ns`, or ends
+        # after the time `_refresh_at` (in ns). `Track.note` returns the next values of both.
         self._threshold_ns = NO_THRESHOLD
         self._refresh_at = 0
         os.register_at_fork(after_in_child=self._leave_page_after_fork)
@@ -144,6 +147,8 @@ class Beats:
     ) -> None:
         """Set the flags of a section. Call this before the section's first use.
 
+        A *learned limit* is a timeout that the agent derives from the section's past durations.
+
         - `waits`: the thread waits for other ranks in it.
         - `is_mixed`: any kind of work may happen in it, so its learned limit has a higher minimum.
         - `is_judged`: another component enforces its timeout, so no learned limit applies to it.
@@ -154,7 +159,9 @@ class Beats:
     def mark_unused(self, names: Collection[str]) -> None:
         """Make these closed sections look unused to the agent, until they are used again.
 
-        The agent then does not measure "time outside of all sections" from when they last closed.
+        Once a rank has used a section, the agent also limits its time outside of all sections.
+        Everstep opens sections of its own, for example for a checkpoint. It calls this afterwards,
+        so that a script that uses no sections is not held to that limit.
         """
         for number, row in enumerate(list(self._rows)):
             if row.name in names and not row.is_open:
@@ -164,7 +171,8 @@ class Beats:
         """Return the open sections of all threads."""
         rows = list(self._rows)
         sections = list(rows)
-        # Each row after the first NAMES_MAX stands for a thread's sections that have no own row.
+        # The rows after the first NAMES_MAX are the UNWATCHED rows. Each stands for several
+        # sections, which only its thread knows.
         for shared_row in rows[NAMES_MAX:]:
             sections += list(shared_row.thread.unwatched)
         return [section for section in sections if section.is_open]
@@ -174,10 +182,11 @@ class Beats:
     def rebind(self, words: Words) -> None:
         """Switch to the page `words`, and copy the content of the old page into it."""
         with self._lock:
-            # The new page keeps its own magic number, pid, step counters and safety factor.
+            # The two slices leave out the words that others have written into the new page: the
+            # magic number, the pid of its owner, and the words of step_hook.py.
             header_between_pid_and_steps = slice(page.W_PID + 1, page.W_STEP_PIPE)
             all_rows = slice(page.HEADER_WORDS, None)
-            # The agent has written the factor, which lies within the copied part of the header.
+            # The agent's safety factor lies within the first slice, so it is saved and put back.
             agents_factor = words[page.W_SAFETY_FACTOR]
             for part in (header_between_pid_and_steps, all_rows):
                 words[part] = self.words[part]
@@ -186,7 +195,7 @@ class Beats:
 
     @property
     def safety_factor(self) -> float | None:
-        """The agent's ratio of a learned limit to the longest interval, or None without agent."""
+        """The agent's `--ft-safety-factor` (page.py), or None if there is no agent."""
         return self.words[page.W_SAFETY_FACTOR] / page.FACTOR_UNIT or None
 
     def turn_monitoring_off(self) -> None:
@@ -287,7 +296,8 @@ class Beats:
                 "name for it, without the step number"
             )
         if thread.unwatched_row_start is None:
-            # If no row is free, the thread uses the very last one, a dummy that the agent ignores.
+            # The thread needs an UNWATCHED row. If none is free, it keeps this dummy row, which
+            # the agent ignores.
             thread.unwatched_row_start = page.DUMMY_ROW_START
             # The last row that the agent reads is reserved for the main thread, which trains.
             rows_max = _REAL_ROWS if thread.number == MAIN_THREAD else _REAL_ROWS - 1
@@ -360,6 +370,10 @@ def attach() -> str:
 
     The path is "" if nothing watches this process. The first heartbeat or section calls this, and
     further calls only return the path.
+
+    EVERSTEP_MONITOR names the page and the pipe, as two paths under the agent's /proc/PID/fd. Both
+    files are anonymous, so nothing is left behind, even after a crash. If the page cannot be
+    opened, one warning is logged, and the script goes on unwatched.
     """
     return _attach(os.getpid())
 
@@ -381,7 +395,8 @@ def _attach(pid: int) -> str:
     owner = words[page.W_PID]
     has_other_owner = owner not in (0, pid) and os.path.exists(f"/proc/{owner}")
     if has_other_owner:
-        # This is a child of the rank's process. Its heartbeats do not show that the rank is alive.
+        # Another living process writes the page, so this one is its child, and has only inherited
+        # EVERSTEP_MONITOR. A child's heartbeats do not show that the rank makes progress.
         return ""
     here.rebind(words)
     words[page.W_PID] = pid

@@ -1,9 +1,14 @@
 """Hang detection with the API of the RankMonitorClient in NVIDIA's resiliency extension.
 
 The script sends heartbeats, and marks named sections of its code. The agent, which is the node's
-`everstep run`, ends a rank that exceeds a time limit. This client differs from NVIDIA's on purpose:
+`everstep run`, ends a rank that exceeds a time limit. Limits come from the *intervals* seen so far:
+the times between heartbeats, in each section, and outside of sections. The agent *learns* limits
+from them by itself. With this client a script can also *calculate* limits, and send them to the
+agent. core/hangs/limits.py says which limit then applies.
 
-- It works without a monitor, and warns of that once. The monitor never makes it block or raise.
+This client differs from NVIDIA's on purpose:
+
+- It works without an agent, and warns of that once. The agent never makes it block or raise.
 - The limit of every open section applies, not only that of the section opened last.
 - Limits are learned even if the script never asks to calculate them.
 - Calculating limits is not a collective. The agent compares the results of its node's ranks.
@@ -24,14 +29,20 @@ STATE_VERSION = 1
 
 
 class RankMonitorClientError(EverstepError):
-    """The client was initialized twice, has no intervals yet, or loaded a newer release's state."""
+    """A call to a RankMonitorClient has failed.
+
+    The client was initialized twice, or has no interval to calculate a limit from, or was given a
+    state that a newer release wrote.
+    """
 
 
 @dataclasses.dataclass(frozen=True)
 class HeartbeatTimeouts:
     """The limits of heartbeats, in seconds. None means no limit, or not calculated yet."""
 
+    # The limit until the first heartbeat. This client never calculates it.
     initial: float | None = None
+    # The limit between two heartbeats.
     subsequent: float | None = None
     were_calculated: bool = False
 
@@ -67,9 +78,10 @@ class RankMonitorClient:
     A calculated limit is `safety_factor` times the longest interval. By default the agent's safety
     factor is used.
 
-    `maximum` is an optional callback for calculating timeouts. It gets this rank's longest
-    intervals, and returns their element-wise maximum over all ranks. `maximum_timeout_s` has no
-    effect, since the client waits for no other rank.
+    A rank calculates its limits from its own intervals, unless you give the callback `maximum`. It
+    gets this rank's longest intervals, and must return their element-wise maximum over all ranks,
+    for example by an all-reduce. `maximum_timeout_s` has no effect, since the client itself waits
+    for no other rank.
     """
 
     def __init__(
@@ -197,6 +209,7 @@ class RankMonitorClient:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the calculated timeouts and the intervals seen so far, as plain JSON values."""
+        # An entry with a count of 0 has only slow warm-up intervals (track.py), so it is not saved.
         observed = {key: seen for key, seen in self._beats.observed().items() if seen.count}
         return {
             "version": STATE_VERSION,

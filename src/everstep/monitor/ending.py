@@ -17,9 +17,10 @@ from everstep.monitor.events import RankHung
 from everstep.monitor.processes import dump, dump_all
 from everstep.monitor.watched_rank import WatchedRank
 
-# A stack dump usually takes a few milliseconds. A rank that gets no CPU time is given longer.
+# How long to wait for the hung rank's stacks. A dump usually takes a few milliseconds. If the rank
+# gets no CPU time, `dump` waits longer than this.
 DUMP_TIMEOUT_S = 0.2
-# Some other ranks dump their stacks too. They share one timeout.
+# Up to this many other ranks dump their stacks too, all within one OTHER_DUMPS_TIMEOUT_S.
 OTHER_RANKS_MAX = 16
 OTHER_DUMPS_TIMEOUT_S = 0.02
 # The extra time that a rank gets to notice the request to abort its restartable function.
@@ -41,7 +42,8 @@ class _Blame(NamedTuple):
 
 
 class _Report(NamedTuple):
-    # This is a duplicate, which is closed once the text is written.
+    # A duplicate of the rank's log descriptor, since the original is closed when the rank ends.
+    # `write_reports` closes the duplicate.
     log_fd: int
     text: str
 
@@ -144,22 +146,28 @@ def _take_stacks(hung_rank: int, ranks: Mapping[int, WatchedRank]) -> dict[int, 
 def _blame(hung: Hung, stacks: Mapping[int, str]) -> _Blame:
     """Work out who waits for whom.
 
-    `hung` lists the ranks that wait, judging by their open `es.section` blocks. If it lists none,
-    the stack dumps decide.
+    The *hung* rank is the one whose time has run out, and it need not be the culprit. Suppose rank
+    1 is stuck in its data loader, and rank 0 waits for it in an all-reduce. Rank 0 may reach its
+    limit first. The stacks then show that only rank 1 is outside of a collective, so it is blamed.
+    The report then names rank 1, but the signals still go to rank 0.
     """
-    # `blamed_by` is a rank that has run out of time while it waited for the hung rank.
+    # If the ranks' open sections have shown that others wait for the hung rank, no stacks are
+    # needed. `blamed_by` is a rank that has run out of time in such a wait.
     if hung.waiting or hung.blamed_by is not None:
         return _Blame(hung.rank, hung.waiting)
     verdicts = {rank: waits_for_others(text) for rank, text in stacks.items()}
+    # A rank is "working" if it is anywhere but in a wait for other ranks, even if it is stuck
+    # there. It is "unknown" if it has given no stack of its main thread.
     in_collective = [rank for rank, waits in verdicts.items() if waits]
     working = [rank for rank, waits in verdicts.items() if waits is False]
     unknown = [rank for rank, waits in verdicts.items() if waits is None]
     if not in_collective:
-        # Blame the hung rank if there are other ranks, and all stacks are conclusive.
+        # No rank is seen to wait. Blame the hung rank, unless it is alone or some rank is unknown.
         is_conclusive = len(stacks) > 1 and not unknown
         return _Blame(hung.rank if is_conclusive else None, waiting=())
     waiting = tuple((rank, "a collective") for rank in in_collective if rank != hung.rank)
-    # If no rank is seen to work, the others can only be waiting for the hung rank.
+    # Some ranks wait. If the hung rank has given no stack, and no other rank is seen to work, they
+    # presumably wait for the hung rank.
     is_only_candidate = hung.rank in unknown and not working
     if hung.rank in working or is_only_candidate:
         return _Blame(hung.rank, waiting)

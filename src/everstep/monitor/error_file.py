@@ -16,14 +16,16 @@ from everstep.settings.worker_environment import error_path
 def write_error(error: BaseException | None, trace: TracebackType | None) -> None:
     """Write the exception that ends the script.
 
-    This may be called again, with more of the traceback or for a later exception. The file's mtime
-    is the time of the first call for this exception, because the agent compares those times to find
-    the rank that failed first, which is the root cause.
+    This may be called again, with more of the traceback or for a later exception.
+
+    The agent compares the mtimes of the ranks' files, and takes the rank that failed first for the
+    root cause. So a second call for the same exception keeps the mtime of the first call.
     """
     path = error_path()
     if error is None or not path or isinstance(error, KeyboardInterrupt) or not is_failure(error):
         return
-    # A worker leads its POSIX process group. The script's children must not write its file.
+    # The script's children inherit the path, but must not write the file. The agent starts each
+    # worker in a new POSIX process group, so only the worker itself has the group's id as its pid.
     is_worker = os.getpid() == os.getpgrp()
     if not is_worker:
         return
@@ -33,7 +35,8 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
     raised_at_ns = vars(error).setdefault("_everstep_raised_at", time.time_ns())
     stack = "".join(traceback.format_exception(type(error), error, trace))
     reported = error
-    # An exit code says little, so look for the reason for which the script exits.
+    # "SystemExit: 2" says little, so look for the reason: argparse's message, or the exception that
+    # the script was handling when it called `sys.exit`.
     if isinstance(error, SystemExit) and isinstance(error.code, int):
         stack_of_exit = "".join(traceback.format_exception(type(error), error, trace, chain=False))
         if message := _argparse_message(trace):
@@ -66,8 +69,7 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
 class Hang(Exception):
     """The reason for ending a process whose main thread was stuck.
 
-    This exception is never raised. It is written to the error file as if the main thread had raised
-    it.
+    This exception is never raised. `write_hang` only writes it to the error file.
     """
 
 
@@ -80,6 +82,7 @@ def write_hang(why: str) -> None:
     import threading
 
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    # Build a traceback from the stack. Each caller is put in front, so the outermost comes first.
     trace = None
     while frame is not None:
         trace = TracebackType(trace, frame, max(0, frame.f_lasti), frame.f_lineno or 0)

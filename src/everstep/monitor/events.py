@@ -2,6 +2,7 @@
 
 The *agent* is the node's `everstep run` process. A *finding* is an event about one rank, which the
 monitor reports to the agent. Two more findings, Suspected and Cleared, are in core/hangs/hang.py.
+A rank's number here is the monitor's id for its process (reader.py), not its rank in torch.
 """
 
 import enum
@@ -11,6 +12,7 @@ import msgspec
 from everstep.core.hangs.hang import Clock, Finding
 from everstep.core.hangs.stacks import main_thread, own_line
 
+# The reason of a script's request is cut to this length.
 REASON_CHARS_MAX = 1000
 
 
@@ -42,11 +44,12 @@ class ControlRequested(Finding, frozen=True):
 
 
 class RankHung(Finding, frozen=True):
-    """The rank has exceeded the time limit at which it counts as hung, and is being ended."""
+    """The rank has exceeded a time limit, and is being ended."""
 
     # The activity that has exceeded its time limit, with that limit and its start time.
     clock: Clock
-    # The rank that the others wait for, or None if it is unknown.
+    # The rank that is to blame, or None if that is unknown. It is another rank if the hung one has
+    # run out of time while it waited for that rank.
     culprit: int | None
     # The waiting ranks, as (rank, where it waits), such as (1, "a collective").
     waiting: tuple[tuple[int, str], ...]

@@ -26,7 +26,8 @@ from everstep.settings.worker_environment import monitor_paths
 # The agent requests a stack dump with this signal. It is a real-time signal, since scripts and
 # schedulers do not use those. glibc reserves the first two real-time signals.
 STACKS_SIGNAL = signal.SIGRTMIN + 6
-# The stacks begin at this byte of the page's file. It is a multiple of every kernel's page size.
+# The page is a file in memory, and the stacks begin at this byte of it. This is a multiple of the
+# size of a virtual-memory page, on every kernel.
 STACKS_OFFSET = 65536
 MAGIC = 0x3330455041475645  # "EVGAPE03"
 WORD_BYTES = 8
@@ -41,10 +42,10 @@ W_ROWS = 2
 W_FLAGS = 3
 # The time of the last heartbeat.
 W_BEAT = 4
-# The number of intervals between heartbeats, and the longest such interval (track.py).
+# The number of intervals between heartbeats, and the longest recent one (track.py).
 W_BEAT_COUNT = 5
 W_BEAT_LONGEST = 6
-# The number of intervals outside of all sections, and the longest such interval.
+# The number of intervals outside of all sections, and the longest recent one.
 W_OUTSIDE_COUNT = 8
 W_OUTSIDE_LONGEST = 9
 # The agent's safety factor (`--ft-safety-factor`), multiplied by FACTOR_UNIT. A timeout that is
@@ -56,15 +57,16 @@ W_ABORT_TIMEOUT_MS = 14
 # The agent sets this word to ask the worker to abort that call. The worker clears it afterwards.
 W_ABORT_REQUESTED = 15
 # The next six words belong to step_hook.py, which counts a script's optimizer steps and dumps its
-# stacks. W_STEP_PIPE is the agent's descriptor of the pipe through which it requests those dumps.
-# It is 0 if the agent does not want steps to be counted.
+# stacks. The agent requests those dumps through a pipe, and W_STEP_PIPE is that pipe's descriptor
+# in the agent's process. It is 0 if the agent does not want steps to be counted.
 W_STEP_PIPE = 58
 # The pid of the process that counts the steps, and the id of its thread that dumps the stacks.
 W_STEP_PID = 59
 W_STEP_THREAD = 60
 # The number of stack dumps that this thread has written.
 W_STEP_DUMPS = 61
-# The number of steps that the script has made, and the time of the last optimizer step.
+# The number of steps that the script has made, and the time of the last optimizer step. That time
+# is reset to 0 when the script exits.
 W_STEPS = 62
 W_STEP_AT = 63
 HEADER_WORDS = 64
@@ -112,6 +114,7 @@ DUMMY_ROW_START = WORDS - ROW_WORDS
 PAGE_BYTES = WORD_BYTES * WORDS
 assert PAGE_BYTES <= STACKS_OFFSET
 
+# A page as an array of unsigned 64-bit words, which is indexed like this: `words[W_BEAT]`.
 Words = memoryview
 
 

@@ -28,8 +28,8 @@ class PageReader:
 
     def __init__(self, words: Words) -> None:
         self._words = words
-        # The names of the rows are read once for each process that owns the page. A rank has
-        # several owners in turn if it is a shell script that starts one Python after another.
+        # A row's name is read only once, and again if the page gets a new *owner*: the process that
+        # writes it. That happens if the rank is a shell script that runs one Python after another.
         self._names: list[str] = []
         self._owner_pid = 0
         self._has_requested_abort = False
@@ -61,7 +61,8 @@ class PageReader:
     def read(self, state: str = "", cpu_s: float = 0.0) -> View:
         """Return the page's contents as a View, together with the `state` and `cpu_s` from /proc.
 
-        Read the clock before calling this, so that the view is at least as recent as that time.
+        Read the clock first, and judge the view by that time. Suppose a section closes just after
+        the page was read, within its limit. By a later time it could look overdue.
         """
         words = self._words
         rows = self._read_rows()
@@ -105,7 +106,8 @@ class PageReader:
         """Return the words of each row that is in use, and learn the names of new rows."""
         count = min(self._words[page.W_ROWS], ROWS_MAX)
         owner_pid = self._words[page.W_PID]
-        # A new owner writes its rows before its pid, so the count may shrink first.
+        # A new owner overwrites the rows and their count before it writes its pid. So a smaller
+        # count also shows a new owner.
         if owner_pid != self._owner_pid or count < len(self._names):
             self._owner_pid = owner_pid
             self._names = []

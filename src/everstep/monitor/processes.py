@@ -3,10 +3,6 @@
 On a signal, faulthandler writes the stacks. Its handler is C code, which needs no GIL. The rank's
 process and its forked children, such as DataLoader workers, all append to the file that holds the
 rank's shared memory (page.py).
-
-Nothing announces that a dump is complete, so that is inferred from three conditions: something was
-written, the signal is no longer pending, and no thread is still in the handler. A thread in the
-handler shows in /proc as newly blocking the signal.
 """
 
 import contextlib
@@ -25,7 +21,7 @@ POLL_INTERVAL_S = 0.001
 STARVED_GRACE_S = 0.8
 CHILDREN_MAX = 16
 TEXT_BYTES_MAX = 1 << 20
-# The states of a process, as /proc spells them.
+# The states of a process, as /proc spells them. GONE has: no entry in /proc, zombie, and dead.
 _RUNNABLE = "R"
 _STOPPED = "T"
 GONE = ("", "Z", "X")
@@ -91,8 +87,9 @@ def _threads_blocking(pid: int, signal_number: int) -> frozenset[int]:
 def has_signal(path: str, name: str, signal_number: int) -> bool:
     """Return whether the signal is in the mask `name` of the `status` file at `path`.
 
-    Return False if the process is gone. The mask's line looks like "SigBlk: 0000000000010000". Its
-    lowest bit is signal 1.
+    "SigBlk" has the signals that a thread blocks, "SigCgt" those that have a handler, and "ShdPnd"
+    those that were sent to the process and are still pending. The mask's line looks like
+    "SigBlk: 0000000000010000". Its lowest bit is signal 1. Return False if the process is gone.
     """
     try:
         with open(path, "rb") as file:
@@ -183,10 +180,16 @@ def _await_dump(request: _DumpRequest | None, deadline: float, grace_s: float = 
 
 
 def _is_unfinished(request: _DumpRequest) -> bool:
+    """Return whether the process has yet to write some of its stacks.
+
+    Nothing announces that a dump is complete. So it counts as complete once the signal is no longer
+    pending, no thread is in the handler, and something was written.
+    """
     is_pending = has_signal(f"/proc/{request.pid}/status", "ShdPnd", STACKS_SIGNAL)
     if is_pending:
         return True
-    # A thread blocks the signal while it runs the handler.
+    # The kernel blocks the signal for a thread while that thread runs the handler. So a thread that
+    # has newly blocked it is still writing.
     if _threads_blocking(request.pid, STACKS_SIGNAL) - request.blocked_before:
         return True
     # The kernel removes a signal from the pending mask just before the thread blocks it. In that

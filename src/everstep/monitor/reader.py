@@ -54,7 +54,11 @@ class MonitorSettings:
 
 
 class Monitor:
-    """Watches the ranks of one node, on a thread of its own that runs within the `with` block."""
+    """Watches the ranks of one node, on a thread of its own that runs within the `with` block.
+
+    A `rank` here is an id that the caller chooses for a worker, not its rank in torch. The agent
+    takes a new one for each process that it starts (launcher/workers.py).
+    """
 
     def __init__(self, settings: MonitorSettings) -> None:
         self._settings = settings
@@ -66,7 +70,8 @@ class Monitor:
         self._ranks: dict[int, WatchedRank] = {}
         # The hangs that were passed to `end_rank` wait here for the monitor's thread.
         self._external_hangs: list[Hung] = []
-        # Scripts write into this pipe. The agent's other threads write to wake the monitor thread.
+        # Scripts write their messages into this pipe. The agent's other threads write an empty line
+        # into it, to wake the monitor's thread.
         self._pipe_read = -1
         self._pipe_write = -1
         # Input from the pipe that must wait: an incomplete line, and lines from still unknown pids.
@@ -97,8 +102,9 @@ class Monitor:
     def environment(self, rank: int) -> dict[str, str]:
         """Make a page for a process that is about to start, and return its environment variable.
 
-        The variable has the paths of the page and the pipe. Call `add_rank` or `remove_rank` after
-        this. If no page can be made, the result is empty, and the process is not watched.
+        The variable has the paths of the page and the pipe. Afterwards call `add_rank` if the
+        process has started, or `remove_rank` if it has not. If no page can be made, the result is
+        empty, and the process is not watched.
         """
         self.remove_rank(rank)
         try:
@@ -247,8 +253,9 @@ class Monitor:
                 unknown_pid_lines.append(line)
             else:
                 deliveries += self._on_message(rank, message)
-        # A process may write before `add_rank` is called for it. So lines from unknown pids are
-        # kept as long as some page has no rank yet.
+        # A new process may write before `add_rank` has told us its pid. Until then it has a page,
+        # but no entry in `_ranks`. While there is such a process, lines from unknown pids are kept
+        # for the next call. Otherwise they are dropped.
         is_rank_awaited = len(self._ranks) < len(self._pages)
         kept = unknown_pid_lines if is_rank_awaited else []
         self._pending_input = b"\n".join([*kept, unfinished])

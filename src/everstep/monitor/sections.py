@@ -62,6 +62,7 @@ class SectionHandle:
             )
         now = clock()
         thread = self.thread
+        # If no other section is open, a gap outside of all sections ends now.
         if thread.open_count == 0:
             outside_ns = now - thread.last_closed_at
             if outside_ns > thread.threshold_ns or now > thread.refresh_at:
@@ -74,7 +75,7 @@ class SectionHandle:
     def __exit__(self, *_: object) -> None:
         now = clock()
         if not self.is_open:
-            # `Beats.end_all` has closed the section.
+            # `Beats.end` or `Beats.end_all` has closed the section already.
             return
         self._beats.words[self._row_start] = now << 1
         self.is_open = False
@@ -137,8 +138,8 @@ class ThreadState:
         self.unwatched_row_start: int | None = None
         self.open_count = 0
         self.last_closed_at = 0
-        # For speed, a gap between sections is noted only if it exceeds the threshold, or a refresh
-        # is due.
+        # For speed, the Track `outside` is told of a gap between sections only if it exceeds
+        # `threshold_ns`, or ends after the time `refresh_at`.
         self.threshold_ns = NO_THRESHOLD
         self.refresh_at = 0
         self._outside = outside

@@ -4,8 +4,9 @@ The count goes into the *page*, an array of 64-bit words (page.py) that is share
 the node's `everstep run`. step_probe.py is the agent's side. Steps do not count as heartbeats, so
 they activate none of the rank monitor's timeouts.
 
-A thread dumps the stacks while it holds the GIL. A signal handler would dump them without the GIL,
-which may crash a process whose threads are running. Nothing here may ever crash a script.
+Nothing here may ever crash a script. The signal handler of page.py dumps the stacks without the
+GIL, which may crash a process whose threads are running. So a thread of ours dumps them, while it
+holds the GIL. The agent uses the signal only if that thread does not answer.
 """
 
 import atexit
@@ -24,7 +25,8 @@ from everstep.settings.worker_environment import monitor_paths
 _OPTIMIZER_MODULE = "torch.optim.optimizer"
 _DISABLE_DYNAMO = "_disable_dynamo"
 _REGISTER_HOOK = "register_optimizer_step_post_hook"
-# A script that makes a new optimizer for each step must not fill the memory.
+# The limit of `_Counter._stepped`. That set could grow without end if a script makes a new
+# optimizer for each step.
 OPTIMIZERS_MAX = 10_000
 
 
@@ -51,7 +53,8 @@ def count_steps() -> None:
     words[page.W_STEP_PID] = os.getpid()
     counter = _Counter(words, page_path)
     os.register_at_fork(after_in_child=counter.leave_page)
-    # Registered first, this runs after the script's own exit handlers, which may do long uploads.
+    # Exit handlers run in reverse order, so this one runs after the script's own. The agent thus
+    # still watches those, which may do long uploads.
     atexit.register(counter.end)
     if not counter.register():
         sys.meta_path.insert(0, _RegisterOnImport(counter))
@@ -67,6 +70,7 @@ class _Counter:
         # These optimizers, by their ids, have stepped in the current step. When one of them steps
         # again, the next step has begun. So a GAN's two optimizers make one step together.
         self._stepped: set[int] = set()
+        # The thread that dumps the stacks is started at the first optimizer step.
         self._needs_thread = True
 
     def register(self) -> bool:
@@ -76,8 +80,8 @@ class _Counter:
             return False
         # torch.compile must not trace the hook. `torch.compiler.disable` would import the whole
         # compiler in the middle of `import torch`, so use the lazy variant that optimizers use.
-        # That variant is private to torch. It is not wrapped in collectives/torch_private.py like
-        # the other private names, because that module imports torch.
+        # That variant is private to torch. Our other uses of private names are in
+        # collectives/torch_private.py, but that module imports torch, so it cannot be used here.
         disable_dynamo = getattr(sys.modules["torch"], _DISABLE_DYNAMO, lambda hook: hook)
         register(disable_dynamo(lambda *arguments: self.after_step(*arguments)))
         return True

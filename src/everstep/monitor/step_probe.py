@@ -14,8 +14,8 @@ from everstep.monitor import page
 from everstep.monitor.page import STACKS_OFFSET, Words
 from everstep.monitor.processes import TEXT_BYTES_MAX, StackSource, dump_all, process
 
-# The timeout for the worker's thread to get the GIL and dump the stacks. After that, a signal
-# handler dumps them without the GIL.
+# The worker has a thread, "everstep-stacks", that dumps the stacks on request. It has this long to
+# get the GIL and do so. After that, a signal handler dumps them without the GIL.
 THREAD_DUMP_TIMEOUT_S = 1.0
 SIGNAL_DUMP_TIMEOUT_S = 0.2
 POLL_INTERVAL_S = 0.005
@@ -66,7 +66,10 @@ class StepProbe:
         return self._words[page.W_STEP_DUMPS] != self._dumps_at_last_request
 
     def sample(self) -> RankSample:
-        """Return the worker's stacks and I/O counter. First `request_stacks`, and wait a while."""
+        """Return the worker's stacks and I/O counter. Two samples show whether a worker is busy.
+
+        Call `request_stacks` first, and give the worker time to answer, as `samples_of` does.
+        """
         if self.has_answered:
             stacks = os.pread(self._page_fd, TEXT_BYTES_MAX, STACKS_OFFSET).decode(errors="replace")
         else:
@@ -77,11 +80,11 @@ class StepProbe:
         """Take the stacks of a worker in which a C call holds the GIL, so that no Python runs."""
         # This is 0 if the worker has no thread for dumps. /proc takes a thread's id like a pid.
         thread_id = self._words[page.W_STEP_THREAD]
-        # Somebody may have stopped the process on purpose, and the signal would continue it.
+        # Somebody may have stopped the process on purpose, and `dump_all` would continue it.
         if not thread_id or process(thread_id).state in _STOPPED_STATES:
             return ""
-        # Send the signal to the worker's "everstep-stacks" thread, so that it does not interrupt
-        # the C call on another thread.
+        # Given a thread's id in place of the pid, Linux prefers that thread for the signal. So the
+        # handler runs on "everstep-stacks", and does not interrupt the C call on another thread.
         (stacks,) = dump_all(
             [StackSource(thread_id, self._page_fd)], time.monotonic() + SIGNAL_DUMP_TIMEOUT_S
         )

@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 log = logging.getLogger("everstep")
 
-# The file holds the first three fields of a Progress. One more byte is there if `has_departed`.
+# The file holds `steps`, `reached` and `is_done` of a Progress, in this format. `has_departed` is
+# true if one more byte follows them.
 _FIELDS = struct.Struct("<QQ?")
 # `is_done` is the last byte of the three fields.
 _DONE_OFFSET = _FIELDS.size - 1
@@ -29,8 +30,8 @@ class Progress(NamedTuple):
     reached: int
     # The script has left its Manager without an error, and its group had not been asked to leave.
     is_done: bool
-    # The group was asked to leave the job (drained), or was sent away. So this worker's end does
-    # not end the training.
+    # The group was asked to leave the job (drained), or had left it before the script was done. So
+    # the end of this worker does not mean that the training is done.
     has_departed: bool
 
 
@@ -57,7 +58,8 @@ class StepsFile:
         if self._path and self._fd < 0:
             try:
                 self._fd = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
-                # A file that is not empty tells the agent that the script has a Manager.
+                # The agent creates an empty file. Filling it with zeros tells the agent that the
+                # script has a Manager, even if it never commits a step.
                 os.ftruncate(self._fd, _FIELDS.size)
             except OSError as error:
                 log.warning("the agent cannot see this process's progress: %s", error)
@@ -72,7 +74,7 @@ class StepsFile:
         self._write(b"\1", _DONE_OFFSET)
 
     def depart(self) -> None:
-        """Note that the script ends because its group was drained or sent away."""
+        """Note that the script ends early, because its group was asked to leave or has left."""
         self._write(b"\1", _DEPARTED_OFFSET)
 
     def _write(self, data: bytes, offset: int) -> None:

@@ -11,7 +11,8 @@ from collections.abc import Callable
 
 from everstep.core.hangs.limits import INTERVALS_MIN, WARM_UP, Observed, decayed
 
-# `note` is due again this long after its last call, so that the longest interval can fade.
+# `Track.note` asks to be called again after this time (60 s), even if no long interval comes. The
+# longest interval fades only in that call.
 WINDOW_NS = 60_000_000_000
 # Every interval is longer than this threshold, so `note` is called for the very next one.
 NO_THRESHOLD = -1
@@ -25,14 +26,18 @@ Publish = Callable[[int, int, bool], None]
 class Track:
     """One kind of interval, such as the time between heartbeats.
 
-    Calling `note` for every interval would be too slow. So `note` returns a threshold and a refresh
-    time. Call it again only for an interval that exceeds the threshold, or ends after that time.
+    Calling `note` for every interval would be too slow, and a short interval changes nothing. So
+    `note` returns a *threshold* and a *refresh time*. Call it again only for an interval that is
+    longer than the threshold, or ends after the refresh time. If the longest interval is 2 s, for
+    example, the next call comes for an interval above 2 s, or after a minute. Between the calls,
+    the count that the agent sees lags behind.
     """
 
     def __init__(self, publish: Publish) -> None:
         self._publish = publish
         # The number of intervals that earlier processes have seen.
         self._seeded_count = 0
+        # That number, plus the intervals of this process after its warm-up.
         self._count = 0
         # The original length of the longest interval, and the time at which it began to fade. If
         # `_peak_at` is 0, the fading begins at the next `note` after the warm-up.
@@ -59,8 +64,8 @@ class Track:
             self._peak_at = now
             self._longest_ns = duration_ns
         self._publish(self._count, self._longest_ns, True)
-        # The agent learns a timeout from INTERVALS_MIN intervals on. Until then it needs the exact
-        # count, so every interval must be noted.
+        # The agent sets a timeout as soon as the count reaches INTERVALS_MIN. Until then the count
+        # must not lag behind, so every interval must be noted.
         threshold_ns = self._longest_ns if self._count >= INTERVALS_MIN else NO_THRESHOLD
         return threshold_ns, now + WINDOW_NS
 

@@ -7,10 +7,6 @@ no FIN goes out, and every peer waits for a timeout.
 So each owner of such descriptors registers a function that lists them, and the child replaces each
 with /dev/null. The child must not close them: its copies of C++ objects still use those numbers,
 and a closed descriptor's number would soon be reused for another file.
-
-A thread of the parent may be inspecting a socket through a duplicate at the instant of the fork,
-and the child inherits that duplicate too. So the child replaces every descriptor that has the inode
-of a guarded socket, and not only the one that was listed.
 """
 
 import contextlib
@@ -21,6 +17,7 @@ from collections.abc import Callable, Iterable
 # These two have no lock, because a fork could copy a lock while it is held. Single operations on a
 # dict are atomic under the GIL.
 _guards: dict[object, Callable[[], Iterable[int]]] = {}
+# This is empty until the first `guard` opens /dev/null. Only its first item is used.
 _devnull_fds: list[int] = []
 
 
@@ -58,7 +55,12 @@ def _replace_in_child() -> None:
 
 
 def _sharing_a_socket_with(fds: set[int]) -> set[int]:
-    """Return all descriptors of this process that refer to the same socket as one of `fds`."""
+    """Return all descriptors of this process that refer to the same socket as one of `fds`.
+
+    Suppose a thread of the parent has duplicated a socket's descriptor to inspect it, just as
+    another thread forks. The child inherits that duplicate, which no guard lists, and it would keep
+    the socket open. It is found by its inode, which all descriptors of a socket share.
+    """
     inodes = {inode for fd in fds if (inode := _socket_inode(fd)) is not None}
     if not inodes:
         return set()

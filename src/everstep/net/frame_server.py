@@ -36,8 +36,9 @@ class Connection:
 
     sock: socket.socket
     about: bytes
+    # The bytes that have come, but do not make a whole frame yet.
     received: bytearray = field(default_factory=bytearray)
-    # These are views, so all receivers of one frame share one copy of it.
+    # The send queue. It holds views, so that a frame for many peers is in memory only once.
     unsent: deque[memoryview] = field(default_factory=deque)
     # This is the error that has ended the connection, for people to read.
     why_closed: str = ""
@@ -76,6 +77,7 @@ class FrameServer(Generic[_MessageT]):
         self._decoder = decoder
         self._frame_bytes_max = frame_bytes_max
         self._buffered_bytes_max = buffered_bytes_max
+        # The total length of `received` over all connections.
         self._incomplete_bytes = 0
         self._is_stopped = False
         # The lock guards the connections' queues, and keeps a socket open while it is written to.
@@ -125,7 +127,8 @@ class FrameServer(Generic[_MessageT]):
     def hang_up(self, connection: Connection, patience_s: float) -> None:
         """Send what is queued, and then end the connection. A later `poll` calls `on_disconnect`.
 
-        If sending one frame takes longer than `patience_s`, the rest of the queue is dropped.
+        Unlike `send`, this waits for the peer. If sending one frame takes longer than `patience_s`,
+        the rest of the queue is dropped.
         """
         with self._send_lock:
             if connection not in self.connections:
@@ -212,7 +215,11 @@ class FrameServer(Generic[_MessageT]):
 
 
 def _shut_down(connection: Connection) -> None:
-    """Drop the send queue and shut the socket down. The next `poll` then disconnects the peer."""
+    """Drop the send queue and shut the socket down.
+
+    Only the polling thread may disconnect a peer. Its next `poll` reads the end of the stream from
+    this socket, and then does so.
+    """
     connection.unsent.clear()
     with contextlib.suppress(OSError):
         connection.sock.shutdown(socket.SHUT_RDWR)

@@ -9,13 +9,17 @@ The *job token* is a secret that all of a job's processes share. The listener (t
 
 `about` is a label by which the caller identifies itself, such as its quorum and its member id.
 
-Both MACs cover the purpose of the connection, `about` and both nonces.
-So recorded traffic is useless on another connection, and a proof for one purpose or quorum does not
-count for another. The token is never sent. Without a token the secret is empty, which
-settings/config.py allows for loopback only.
+A nonce is a random number that is new for each connection. A MAC is an HMAC whose key is the token,
+so it proves that its sender knows the token, which itself is never sent. Without a token the key is
+empty, which settings/config.py allows for loopback only.
+
+Both MACs cover both nonces, `about`, and the *purpose* of the connection, such as "recovery". So
+recorded traffic is useless on another connection, and a proof for one purpose or quorum does not
+count for another.
 
 The listener never blocks on an unauthenticated caller, and keeps at most 4 kB of what that caller
-sends. After the handshake the traffic is plain TCP. docs/lighthouse.md explains the consequences.
+sends. After the handshake the traffic is plain TCP, so anybody on the path can read or change it
+(docs/lighthouse.md).
 
 This file also has `seal` and `unseal`, which sign single values, and `set_tcp_options`.
 """
@@ -40,10 +44,11 @@ HELLO_BYTES_MAX = 4096
 HANDSHAKE_S = 5.0
 # A connection is pending until its caller is authenticated.
 PENDING_MAX = 64
-# When PENDING_MAX connections are pending, a new one replaces the oldest, provided that the oldest
-# has had a grace period of GRACE_S. Each replacement halves the grace period, down to GRACE_S_MIN,
-# and a successful handshake resets it. So a flood of silent connections is cleared quickly. A real
-# caller that was dropped connects again.
+# Suppose a port scanner fills all PENDING_MAX places with silent connections. Real callers must
+# still get in. So a new connection replaces the oldest pending one, once that has had a *grace
+# period* to authenticate. The period begins as GRACE_S, and each replacement halves it, down to
+# GRACE_S_MIN, so that a flood is cleared quickly. A successful handshake resets it to GRACE_S. A
+# real caller that was replaced connects again.
 GRACE_S = 0.1
 GRACE_S_MIN = 0.005
 # The listener's pause when the process has no descriptors left.
@@ -56,6 +61,7 @@ BACKOFF_STEP_S = 0.02
 # The interval at which `complete` calls its `check`.
 CHECK_INTERVAL_S = 0.005
 
+# An idle connection is probed after 5 s, and then every 2 s, to find out whether its peer is gone.
 KEEPALIVE_IDLE_S = 5
 KEEPALIVE_INTERVAL_S = 2
 KEEPALIVE_PROBES = 3
@@ -171,9 +177,10 @@ class Gate:
     def admit(self) -> Iterator[tuple[socket.socket, bytes]]:
         """Yield each newly authenticated connection with its caller's `about`.
 
-        The sockets do not block. Iterate to the end, so that every pending one is served.
+        The sockets do not block. Iterate to the end, since the handshakes advance only as you do.
         """
         now = time.monotonic()
+        # Drop the connections whose handshake has timed out. They are the oldest, and come first.
         for connection in tuple(self._pending.values()):
             if now < connection.accepted_at + HANDSHAKE_S:
                 break
@@ -215,7 +222,8 @@ class Gate:
                 self._drop(oldest)
                 self._grace_s = max(GRACE_S_MIN, self._grace_s / 2)
             self._send_nonce(sock, now)
-        # During a pause, waiting connections must not make `fileno()` readable.
+        # During a pause, new connections wait in the kernel's backlog. They would keep `fileno()`
+        # readable, and the thread that polls it would spin. So the epoll ignores the listener then.
         was_paused = self._paused_until is not None
         is_paused = pause_until is not None
         if is_paused != was_paused:
@@ -308,7 +316,8 @@ class Call:
         self._target = target
         self._badge = badge
         self._tries = 0
-        # This is on the monotonic clock, and is 0 unless the gate has closed the connection.
+        # When to connect again after the gate has closed the connection, on the monotonic clock.
+        # It is 0 at all other times.
         self._reconnect_at = 0.0
         self._connect()
 
@@ -346,7 +355,7 @@ class Call:
         self._tries += 1
         self._reconnect_at = 0.0
         self._received = b""
-        # This is empty until our hello is sent.
+        # The MAC that the listener must answer with. It is empty until our hello is sent.
         self._expected_proof = b""
         self._is_connecting = True
         self.sock = socket.socket(self._family, socket.SOCK_STREAM)
@@ -355,6 +364,10 @@ class Call:
         self._connect_errno = self.sock.connect_ex(self._target)
 
     def _continue_handshake(self) -> bool:
+        """Go on from the stage that the last call has reached: connect, hello, or the answer.
+
+        While bytes are missing, `_read` raises BlockingIOError, and the next call resumes there.
+        """
         if self._is_connecting:
             if self._connect_errno == errno.EINPROGRESS:
                 if not wait_for([self], 0.0):

@@ -50,24 +50,23 @@ class FetchReport(msgspec.Struct):
 
 
 class Arrival:
-    """The place into which a transport writes a peer's state. One thread at a time uses it.
+    """The place into which a transport writes a peer's state.
 
     A *transport* is the code that moves the bytes, for example over HTTP. It calls `begin` with one
     donor's manifest. For each chunk it writes the bytes into `chunk(index)`, and calls `landed`.
     Then it takes the `state`.
 
-    The bytes may come from any donor, but all digests must come from the donor of the manifest. The
-    states of two donors differ in some bytes, since each has its own random number generators.
+    The states of two donors differ in some bytes, since each has its own random number generators.
+    So the bytes may come from any donor, but all digests must come from the donor of the manifest.
+
+    This class has no lock. Several threads may call `chunk`, `filled` and `own_digest` at once, for
+    different chunks. All other calls must come from one thread at a time.
 
     `expected` is the joiner's own state, or None if there is nothing to compare with. With
     `in_place`, the peer's state is written straight into those of the joiner's CPU and GPU tensors
     that have the same layout as the peer's. `load_state_dict` then finds nothing to copy. Until all
     has arrived, those tensors hold neither the old state nor the new one, so nobody may train with
-    them or serve them.
-
-    A GPU tensor of the peer's that the joiner does not have yet is allocated on the joiner's GPU.
-    An example is the state of an optimizer that has not stepped yet. Everything else goes to host
-    memory, because the GPU may have no room for a second copy of anything.
+    them or serve them. `_allocate_regions` says where all other tensors go.
     """
 
     def __init__(
@@ -77,7 +76,8 @@ class Arrival:
         self.expected = expected
         self.report = FetchReport()
         self._in_place = in_place
-        # The regions of this member's own state, by the tensors in them.
+        # "Local" means the joiner's own state. These are its regions, as flat bytes. A key has the
+        # paths, dtypes, shapes, strides and offsets of the tensors in the region: its *layout*.
         self._local_by_layout: dict[TensorsOfRegion, torch.Tensor] = {}
         self._local_paths: set[str] = set()
         # This moves bytes between the host and the GPU. It is None if our state has no GPU tensor.
@@ -99,13 +99,15 @@ class Arrival:
         self._memory: list[memoryview] | None = []
         # While `_memory` is None, a chunk's bytes pass through these buffers in host memory.
         self._staging_buffers: dict[int, list[torch.Tensor]] = {}
-        # These chunks have bytes in `_regions` already, which `chunk` must copy into its buffers.
+        # The bytes of these chunks are in `_regions` already. If `chunk` makes new buffers for one
+        # of them, it downloads those bytes, since the caller may want to compute their digest.
         self._written_chunks: set[int] = set()
         # For each of the peer's regions, this has our own region with the same layout, or None.
         self._local_regions: list[torch.Tensor | None] = []
         # These chunks have not been verified against the current manifest's donor.
         self._unverified: set[int] = set()
-        # The report counts a chunk only when it is verified for the first time.
+        # Unlike `_unverified`, this is not refilled when `adopt` switches to another donor. So the
+        # report counts each chunk only once.
         self._never_verified: set[int] = set()
 
     @property
@@ -240,7 +242,15 @@ class Arrival:
             check_fit(peer_state, self.expected, SAME_KEYS_UNDER)
 
     def _allocate_regions(self, manifest: Manifest) -> None:
-        """Choose each region's memory: our own tensors, new memory on the GPU, or the host."""
+        """Choose the memory that receives each of the peer's regions.
+
+        It is the first of these that applies:
+
+        1. Our own tensors, if they have the same layout and may be overwritten (`in_place`).
+        2. New memory on our GPU, if the peer has the tensors on its GPU, and we do not have them
+           yet. An example is the state of an optimizer that has not stepped here.
+        3. New host memory, because the GPU may have no room for a second copy of anything.
+        """
         on_gpu = frozenset(manifest.on_gpu)
         for number, tensors in enumerate(tensors_by_region(manifest)):
             size = manifest.region_bytes[number]
@@ -261,7 +271,8 @@ class Arrival:
 
     def _may_overwrite(self, local: torch.Tensor, tensors: TensorsOfRegion) -> bool:
         is_on_gpu = self._staging is not None and local.device == self._staging.device
-        # A view must start at a whole element of its storage.
+        # `_tensor` makes views of the region, and torch counts a view's offset in elements. So a
+        # region with float32 tensors, for example, must begin at a multiple of 4 bytes.
         itemsize = max((DTYPES[node.dtype].itemsize for node in tensors), default=1)
         is_aligned = int(local.storage_offset()) % itemsize == 0
         return self._in_place and (is_on_gpu or local.device.type == "cpu") and is_aligned
@@ -270,6 +281,7 @@ class Arrival:
         return not any(node.path in self._local_paths for node in tensors)
 
     def _parts(self, index: int) -> list[torch.Tensor]:
+        """Return the slices of `_regions` that make up a chunk. They may be on the GPU."""
         return [self._regions[region][low:high] for region, low, high in self.chunks.pieces(index)]
 
     def _local_parts(self, index: int, max_bytes: int) -> list[torch.Tensor] | None:
@@ -294,6 +306,7 @@ class Arrival:
         return [memory_of(part.cpu()) for part in parts]
 
     def _tensor(self, node: TensorNode) -> torch.Tensor:
+        """Return the tensor that `node` describes, as a view of its region."""
         region = self._regions[node.region]
         tensor = torch.empty(0, dtype=DTYPES[node.dtype], device=region.device)
         offset = int(region.storage_offset()) // tensor.element_size() + node.offset
@@ -301,9 +314,10 @@ class Arrival:
 
 
 def tensors_by_region(manifest: Manifest) -> list[TensorsOfRegion]:
-    """Return the tensors in each region, without the region's number.
+    """Return the descriptions of the tensors in each region, with `region` set to 0 in all of them.
 
-    So regions of two manifests compare as equal if their tensors have the same layout.
+    Two manifests may give the same region different numbers. Without the numbers, two regions
+    compare as equal if their tensors have the same layout.
     """
     found: list[list[TensorNode]] = [[] for _ in manifest.region_bytes]
     for node in manifest.tensors:

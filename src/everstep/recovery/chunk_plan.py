@@ -9,6 +9,9 @@ Otherwise it is fetched again. A chunk has these states:
     free ──claim──> claimed ──landed, from the primary──────────────────────> done
      ^                 │ └────landed, from another──> unchecked ──matches───> done
      └──given back─────┘                                  └──differs──> from the primary only
+
+A chunk *lands* when it arrives intact. A damaged one is free again. A chunk that the joiner already
+held begins as unchecked, and becomes free if it differs.
 """
 
 from collections import deque
@@ -31,6 +34,7 @@ class Work(NamedTuple):
     """The next request to a donor: chunks, or only their digests."""
 
     chunks: range
+    # If True, the donor is the primary, and sends only the digests.
     is_check: bool
 
 
@@ -48,7 +52,11 @@ class _Donor:
     chunk_s: float = 0.0
 
     def remaining_s(self, now: float) -> float:
-        """Return the least time that the rest of the donor's work will take."""
+        """Estimate how long the rest of the donor's work will take.
+
+        Each chunk is assumed to take as long as the latest one did. If the current chunk has taken
+        longer than that already, its time so far is used instead.
+        """
         return len(self.work.chunks) * max(self.chunk_s, now - self.progress_at)
 
 
@@ -68,8 +76,10 @@ class ChunkPlan:
         # The digest of each chunk that the joiner has. A held chunk has None until it is checked.
         self.digests: dict[int, bytes | None] = dict.fromkeys(held)
         self._count = len(chunks)
+        # The number of chunks that are not done yet.
         self._remaining = self._count
         self._free = deque(chunk for chunk in chunks if chunk not in self.digests)
+        # The joiner has these chunks, but has yet to compare their digests with the primary's.
         self._unchecked: deque[int] = deque()
         # These chunks came from another donor and failed the check. Only the primary may send them.
         self._only_from_primary: deque[int] = deque()
@@ -101,14 +111,15 @@ class ChunkPlan:
     def claim(self, donor: int, now: float) -> Work | None:
         """Return the donor's next work, or None if there is nothing for it at the moment."""
         is_primary = donor == self.primary
-        # Checks wait until they fill a request, or until nothing is left to fetch.
+        # Unchecked chunks are collected until they fill a request, or nothing is left to fetch.
         is_check_due = len(self._unchecked) >= RUN_CHUNKS_MAX or not self._free
         if is_primary and self._only_from_primary:
             work = Work(_take_run(self._only_from_primary, RUN_CHUNKS_MAX), is_check=False)
         elif is_primary and self._unchecked and is_check_due:
             work = Work(_take_run(self._unchecked, RUN_CHUNKS_MAX), is_check=True)
         elif self._free:
-            # Runs get shorter towards the end, so that all donors finish at about the same time.
+            # A donor takes at most half of its share of the free chunks: with 40 free chunks and 4
+            # donors, it takes 5. So runs get shorter, and all donors finish at about the same time.
             half_share = len(self._free) // (2 * len(self._donors))
             max_length = min(RUN_CHUNKS_MAX, max(1, half_share))
             work = Work(_take_run(self._free, max_length), is_check=False)
@@ -120,7 +131,7 @@ class ChunkPlan:
         return work
 
     def landed(self, donor: int, chunk: int, digest: bytes, now: float) -> bool:
-        """Note that the chunk has arrived intact. Return False if it still needs a check."""
+        """Note that the chunk has arrived intact. Return True if it is done, False if unchecked."""
         self._finish_chunk(donor, chunk, now)
         self.digests[chunk] = digest
         if donor != self.primary:
@@ -138,7 +149,8 @@ class ChunkPlan:
         self, donor: int, chunk: int, digest: bytes, primary_digest: bytes, now: float
     ) -> bool:
         """Compare our digest of the chunk with the primary's. Return whether the chunk is done."""
-        # Another donor may have become the primary meanwhile.
+        # If another donor has become the primary since this check was requested, `appoint` has
+        # cancelled the check. The digest is then the old primary's, and does not count.
         if not self._finish_chunk(donor, chunk, now):
             return False
         if digest == primary_digest:

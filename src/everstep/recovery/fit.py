@@ -15,7 +15,8 @@ from everstep.recovery.sharded import is_sharded, local_of, sharded_node
 
 # The maximum number of differences that an error message lists.
 NAMED_MAX = 3
-# Within these parts of the state, a missing or an extra key is an error.
+# A *part* is a top-level entry of the state. Within these parts, a missing or an extra key is an
+# error.
 SAME_KEYS_UNDER = frozenset({"model"})
 # A donor that cannot send its state sends `{REFUSAL: reason}` instead.
 REFUSAL = "everstep.refusal"
@@ -49,10 +50,11 @@ def misfits(
     its source in the message, for example "in the checkpoint". The rules are:
 
     - Wherever this member has a tensor, the peer's must have the same shape and dtype. Outside the
-      model the peer's may have more rows, as a growing buffer of past samples does.
+      model the peer's may have more rows, as a growing buffer of past samples does. If such a
+      buffer is still empty here, the peer's may have any shape and dtype.
     - Each top-level part that this member has must be in the peer's state too.
     - Within the parts named in `same_keys_under` (the model), both must have the same names,
-      apart from what a script changes while it trains.
+      apart from what a script changes while it trains (`_without_later_changes`).
     - Elsewhere either side may have extra entries. An optimizer's state is empty before its first
       step, and a script may be about to make a new optimizer.
     - What a module keeps as extra state is not compared.
@@ -84,7 +86,11 @@ def _top_differences(
 def _were_wrapped_alike(peer: Mapping[str, object], local: Mapping[str, object], name: str) -> bool:
     """Return whether both modules had equally many parameters when they were wrapped.
 
-    The DDP wrapper's state has a string, "which", with one digit per parameter (engine/reducer.py).
+    If so, a name that only one of them has may come from a change during the training. If not, the
+    two scripts have built different modules, and every name is compared.
+
+    `es.DistributedDataParallel` adds the part "{name}.trained" to the state. Its string "which" has
+    one digit for each parameter that the module had when it was wrapped (engine/reducer.py).
     """
     match peer.get(f"{name}.trained"), local.get(f"{name}.trained"):
         case {"which": str(peer_digits)}, {"which": str(local_digits)}:
@@ -95,8 +101,11 @@ def _were_wrapped_alike(peer: Mapping[str, object], local: Mapping[str, object],
 def _without_later_changes(peer: object, local: object) -> tuple[object, object]:
     """Return two modules' states without the names that training may have added or replaced.
 
-    Pruning renames a weight, and a forward pass may register a mask. This member's script has not
-    run that code yet. The module's wrapper compares the names again at the first forward pass.
+    Suppose the script prunes a layer at step 100. The peer then has "fc.weight_orig" and
+    "fc.weight_mask". This member has just started, and still has "fc.weight", since its script has
+    not run that code yet. A buffer that a forward pass registers is missing for the same reason.
+    So such names are not compared here. The module's wrapper compares them later, at the first
+    forward pass.
     """
     if not isinstance(peer, Mapping) or not isinstance(local, Mapping):
         return peer, local
@@ -141,8 +150,9 @@ def _differences(
     elif isinstance(local, Mapping) or (
         is_exact and isinstance(peer, TensorNode | Sharded | Mapping)
     ):
-        # The two are of different kinds. Either only this member has a mapping here, or only the
-        # peer has a tensor or a mapping. The latter is allowed without `is_exact`.
+        # The two are of different kinds. Where this member has a mapping, the peer must have one
+        # too. The other case is, for example, None here and a tensor or a mapping at the peer.
+        # That counts as a difference only with `is_exact`.
         yield f"{path} is a {type(local).__name__} here and a {_describe_peer(peer)} {peer_label}"
 
 

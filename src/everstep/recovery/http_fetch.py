@@ -34,7 +34,7 @@ from everstep.recovery.snapshot import blocks_of
 
 # Both ends name this purpose when they authenticate the connection.
 PURPOSE = "recovery"
-# This is the length of a snapshot's id.
+# The length of the id of a *snapshot*: the state as one donor offers it (snapshot.py).
 ID_BYTES = 8
 # A donor is dropped after more than RETRIES failures in a row (broken connections, damaged chunks).
 RETRIES = 3
@@ -72,8 +72,8 @@ class Fetch:
     """One try at fetching a state. The first donor that answers is the primary.
 
     It implements the protocol `Fetching`. `key` names the transfer, and `token` is the job token.
-    Each donor has a thread. `_changed` guards what the threads share, but they move bytes without
-    that lock.
+    `run` starts a thread for each donor. The lock of `_changed` guards what those threads share.
+    They receive the bytes without that lock, since each writes only the chunks that it has claimed.
     """
 
     def __init__(
@@ -94,7 +94,8 @@ class Fetch:
         self._retries = retries
         self._changed = threading.Condition(threading.RLock())
         self._donors = [_Donor(number, url) for number, url in enumerate(dict.fromkeys(urls))]
-        # These two are set when the first manifest arrives. All donors must have the same layout.
+        # These two are set when the first manifest (a donor's description of its state) arrives.
+        # `_layout` is that manifest. Each later one must have its tensors in the same places.
         self._plan: ChunkPlan | None = None
         self._layout: Manifest | None = None
         # For each donor that was dropped, the error that caused it.
@@ -102,6 +103,8 @@ class Fetch:
         # `run` raises this, if a donor's thread has set it.
         self._unexpected_error: Exception | None = None
         self._is_aborted = False
+        # This tells all threads to stop, whether the fetch has succeeded, failed or was aborted.
+        # Only `_is_complete` says that the whole state has arrived.
         self._is_over = False
 
     @property
@@ -146,8 +149,9 @@ class Fetch:
                 raise self._unexpected_error or _most_severe(self._errors)
             return self._arrival.state()
         finally:
-            # An error's traceback refers to this object. So drop the errors and the state here, or
-            # that reference cycle would keep the state's memory alive.
+            # This object refers to the errors, and their tracebacks refer back to it. That cycle
+            # would keep the state's memory alive until the garbage collector runs. So drop the
+            # errors, and the arrival's references to that memory.
             self._errors = []
             self._unexpected_error = None
             self._arrival.discard()
@@ -266,10 +270,12 @@ class Fetch:
             donor.call = None
             self._raise_if_cut_off(donor)
         sock.settimeout(self._stall_s)
+        # With a socket in place, http.client uses it instead of connecting by itself.
         connection.sock = sock
         return connection
 
     def _raise_if_cut_off(self, donor: _Donor) -> None:
+        """Make the donor's thread stop if the fetch is over, or the donor has been dropped."""
         if self._is_over or donor.is_lost:
             raise ConnectionAbortedError("cut off")
 
@@ -285,7 +291,8 @@ class Fetch:
                 break
             if time.monotonic() >= deadline:
                 raise RecoveryFailed(f"{donor.url} does not offer the state")
-            # The pause avoids a busy loop with a donor that answers without waiting for an offer.
+            # 404 means that nothing is offered yet. A donor normally waits a second before it says
+            # so. This pause avoids a busy loop with a donor that says so at once.
             with self._changed:
                 self._changed.wait_for(lambda: self._is_over, POLL_S)
         if response.status != http.HTTPStatus.OK:
@@ -356,7 +363,8 @@ class Fetch:
         """Pass the plan's verdict on a chunk to the arrival. The caller holds the lock."""
         if is_done:
             self._arrival.verified(chunk)
-        # Idle threads poll for work. Waking them for each chunk would slow the fetch.
+        # Wake the other threads only at the end, since doing so for each chunk would slow the
+        # fetch. Idle threads look for new work every POLL_S anyway.
         if self._is_complete:
             self._changed.notify_all()
 
@@ -399,6 +407,8 @@ class Fetch:
                 now = time.monotonic()
                 if (work := plan.claim(donor.number, now)) is not None:
                     return work
+                # This donor is idle. If another is slow, drop that one. Its thread then gives its
+                # chunks back to the plan, and this donor can claim them.
                 if (slow := plan.find_slow_donor(donor.number, now)) is not None:
                     error = RecoveryFailed(
                         f"{self._donors[slow].url} is slow; others fetch what it was asked for"
@@ -419,7 +429,8 @@ class Fetch:
     def _drop_donor(self, donor: _Donor, error: EverstepError | RemoteProtocolError) -> None:
         """Drop the donor for good. End the fetch if none is left, or if the state does not fit."""
         with self._changed:
-            # A complete state keeps its primary, even if that donor is lost now.
+            # Once the state is complete, a lost donor does not matter. Replacing the primary then
+            # would only mark all chunks as unverified again.
             if self._is_over or self._is_complete or donor.is_lost:
                 return
             donor.is_lost = True
@@ -475,7 +486,10 @@ def _read(response: http.client.HTTPResponse, size: int) -> bytes:
 
 
 def _most_severe(errors: "list[EverstepError | RemoteProtocolError]") -> Exception:
-    """Choose the error to raise from the reasons why the donors were lost."""
+    """Choose the error to raise from the reasons why the donors were lost.
+
+    The three kinds below come before RecoveryFailed, which tells the caller that a retry may help.
+    """
     for kind in (StateMismatch, ConfigError, RemoteProtocolError):
         for error in errors:
             if isinstance(error, kind):
