@@ -3,10 +3,12 @@
 A journal begins with a line that names its format. A *record* is a JournalRecord in MessagePack.
 Give a new field of JournalRecord a default, so that no new format is needed.
 
-| format | after the first line |
-|---|---|
-| 1 | frames, of which the last counts: length (4 bytes), its checksum (4), checksum (8), record |
-| 3 | checksum (8 bytes), when it was written (8), record |
+After the first line come:
+
+- In format 3: a checksum (8 bytes), the time of writing (8), and one record.
+- In format 1: one *frame* for each record that was appended. Only the last record counts. A frame
+  has the record's length (4 bytes), a checksum of that length (4), a checksum of the record (8),
+  and the record.
 
 This release reads both formats, and writes format 3. No release wrote format 2.
 """
@@ -42,7 +44,10 @@ class TooNew(Exception):
 
 
 def framed(payload: bytes, written_at: float) -> bytes:
-    """Return the content of a file with this encoded record. `written_at` is only informative."""
+    """Return a journal's file in format 3. `payload` is the result of `encode_record`.
+
+    `written_at` is only informative: `read_file` does not return it.
+    """
     return FORMAT + _FORMAT_3_HEADER.pack(_checksum(written_at, payload), written_at) + payload
 
 
@@ -97,9 +102,10 @@ def _checksum(written_at: float, payload: bytes) -> int:
 def _last_frame(body: bytes) -> bytes:
     """Return the last whole record.
 
-    A crash during an append may have left a torn frame at the end. That frame is ignored, since no
-    message that depends on a record was sent before the record was on disk. Damage anywhere else
-    cannot come from a crash, and raises Unreadable.
+    A crash during an append may have left a partly written frame at the end. It is safe to ignore
+    that frame: the lighthouse sends the messages that depend on a record only once the record is on
+    disk, so nobody has acted on it. Damage anywhere else cannot come from a crash, and raises
+    Unreadable.
     """
     last = None
     offset = 0
@@ -126,7 +132,7 @@ def _last_frame(body: bytes) -> bytes:
 
 
 def _with_newest_id(record: JournalRecord) -> JournalRecord:
-    """Derive the newest quorum id from the record's quorums, since format 1 did not store it."""
+    """Fill in `newest`, the highest quorum id that was issued, which format 1 does not store."""
     quorums = list(record.proposals)
     if record.current is not None:
         quorums.append(record.current)

@@ -23,11 +23,12 @@ from aiohttp.typedefs import Middleware
 from everstep.net.peer_auth import set_tcp_options
 
 BACKLOG = 4096
-# aiohttp closes a connection that is idle for this long after a response. `Connection` cuts any
-# that has begun no request after twice this time. Links (the clients' WebSockets) and event streams
-# are exempt.
+# aiohttp closes a connection that is idle for this long after a response. In addition, `Connection`
+# gives a client twice this time to send each request, including its first one. Neither limit
+# applies to event streams, or to *links*, the WebSockets of replica groups and agents.
 KEEPALIVE_TIMEOUT_S = 15.0
-# The maximum size of one request. On a link it covers all bytes until the client is authenticated.
+# The maximum size of one request. The client of a link may also send only this much until it is
+# authenticated.
 REQUEST_BYTES_MAX = 32 << 10
 TOO_LARGE = (
     f"a request to a lighthouse may have at most {REQUEST_BYTES_MAX >> 10} kB, including its URL "
@@ -47,7 +48,10 @@ _http_log = logging.getLogger("everstep.http")
 
 
 class Connection(web.RequestHandler):
-    """One HTTP connection, which is cut if it sends too much or begins no request in time."""
+    """One HTTP connection, which is cut if it sends too much or begins no request in time.
+
+    `request_s` is the keepalive timeout (see KEEPALIVE_TIMEOUT_S).
+    """
 
     __slots__ = ("_bytes_left", "_request_s", "_timer", "is_refused", "is_relayed", "lost")
 
@@ -63,8 +67,10 @@ class Connection(web.RequestHandler):
             max_field_size=REQUEST_BYTES_MAX,
         )
         self._request_s = request_s
+        # This timer cuts the connection at its deadline. Links and event streams have none.
         self._timer: asyncio.TimerHandle | None = None
         self._bytes_left: float = REQUEST_BYTES_MAX
+        # True once the client has been sent a 413. Whatever it sends after that is discarded.
         self.is_refused = False
         # True if another agent relays this connection (door.py), so the real client is unknown.
         self.is_relayed = False
@@ -89,7 +95,8 @@ class Connection(web.RequestHandler):
         elif self._timer is not None:
             self.refuse_as_too_large()
         elif self.transport is not None:
-            # Only links and event streams have no timer. A 413 cannot be sent on those any more.
+            # There is no timer, so this is a link or an event stream. Its response has begun
+            # already, and it is too late for a 413.
             self.transport.abort()
 
     def refuse_as_too_large(self) -> None:
@@ -132,7 +139,10 @@ class Connection(web.RequestHandler):
 def protocol_factory(
     runner: web.AppRunner, request_s: float = KEEPALIVE_TIMEOUT_S
 ) -> Callable[[], asyncio.Protocol]:
-    """Return the protocol factory for new connections to the runner's app."""
+    """Return the protocol factory for new connections to the runner's app.
+
+    The factory closes a new connection at once if the process is short of file descriptors.
+    """
     server = runner.server
     assert server is not None
     fds_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -163,8 +173,10 @@ async def listen(
 ) -> asyncio.Server:
     """Serve the runner's app on a socket that is bound."""
     handshake_s = request_s if tls is not None else None
-    # asyncio accepts up to `backlog` connections at a time, before the first of them is counted.
-    # So asyncio gets a small backlog, and `listen` below enlarges only the kernel's queue.
+    # asyncio uses `backlog` for two things: the length of the kernel's queue, and the number of
+    # connections that it accepts in one go. It accepts all of those before `protocol_factory` can
+    # count or refuse the first, so a large batch could use up the reserved descriptors. We
+    # therefore give asyncio a small number, and lengthen the kernel's queue with `listener.listen`.
     serving = await asyncio.get_running_loop().create_server(
         protocol_factory(runner, request_s),
         sock=listener,
@@ -194,10 +206,12 @@ async def enforce_limits(
     if (request.content_length or 0) > REQUEST_BYTES_MAX:
         connection.refuse_as_too_large()
     if connection.is_refused:
-        # The 413 is sent. aiohttp would send a second response and close, so wait for the cut.
+        # The 413 has been sent. If we returned now, aiohttp would send a second response and close
+        # the connection. So wait until the client closes it, or until it is cut after DISCARD_S.
         await connection.lost.wait()
         return web.Response()
-    # This deadline covers the handler. The one in `finally` covers the wait for the next request.
+    # The deadline is renewed twice. Here it limits the time that the handler may take, and in
+    # `finally` it limits the wait for the next request.
     if request.path in _LONG_LIVED_PATHS:
         connection.cancel_deadline()
     else:
@@ -226,9 +240,13 @@ _http_log.addFilter(_is_worth_logging)
 def refuse_foreign_pages(*, has_token: bool) -> Middleware:
     """Return a middleware that refuses a browser's requests from other sites' pages.
 
-    Such a request names the other site in `Origin`. With DNS rebinding, the other site's host name
-    resolves to this machine. `Origin` and `Host` then match, but `Host` is not a name of ours.
-    `Host` is checked only if there is no job token, since the other site cannot know a token.
+    Suppose a page of evil.example makes its visitor's browser send a request here. There are two
+    cases, and a check for each:
+
+    - The page uses our address. Then `Origin` names evil.example, and differs from `Host`.
+    - The page uses its own host name, and has made that resolve to this machine (DNS rebinding).
+      Then `Origin` and `Host` match, but `Host` is not a name of this machine. This is checked only
+      if there is no job token. A token keeps the page out by itself, since the page cannot know it.
     """
 
     @web.middleware

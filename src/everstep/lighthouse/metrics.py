@@ -81,6 +81,7 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
             job["pace"]["time"][f"{account}_s"],
         )
 
+    # The remaining metrics describe the current state. Jobs and groups that have ended get none.
     present = [
         group for group in summary["groups"] if GroupState(group["state"]) not in ENDED_STATES
     ]

@@ -1,10 +1,12 @@
 """Passes an operator's requests on to the agents, which alone can end and start processes.
 
-An *order* tells an agent (a node's `everstep run`) to kill, restart or end a group's workers. It
-travels over a link, which is the agent's numbered connection for that group. Orders go only to
-agents that have reported how they were started (core/status/node_news.py).
+An *order* tells an agent (a node's `everstep run`) to kill, restart or end a group's workers. The
+kinds of orders are in core/status/node_news.py. An order travels over a *link*, a connection that
+is known by its number. An agent has one link for each group that it runs. torchrun and the agents
+of release 0.2.0 get no orders.
 
-In a job without replica groups, the group's name is the empty string.
+An *outsider* is a group that is not in the quorum. In a job without replica groups, the group's
+name is the empty string. `grace_s` is always the job's `drain_grace_s`.
 """
 
 import asyncio
@@ -57,6 +59,8 @@ class Orders:
         if hung is None:
             return
         group, blamed_link = hung
+        # Every node of the group keeps reporting the stall. We answer only the report of the node
+        # that is to blame, and so send one order instead of one for each node.
         if blamed_link == link:
             self._send(Order(OrderKind.END_HUNG, group), [link])
 
@@ -84,7 +88,8 @@ class Orders:
         if self.book.is_stopped:
             raise LookupError(f"{STOPPED}: run its command again to go on")
         why = "an operator restarts it"
-        # An agent that has ended this group can still be reached over the link of another group.
+        # An agent closes the link of a group that has ended. If that agent still runs other groups,
+        # the order reaches it over the link of one of them.
         if not self.book.links_of(name) and (links := self.book.former_links_of(name)):
             self._send(Order(OrderKind.RESTART, name, why), links)
             return f"{_display_name(name)}: starting again, with a full budget of restarts"
@@ -101,7 +106,8 @@ class Orders:
     def drain_outsider(self, name: str, status: Status, grace_s: float) -> str | None:
         """End a group outside of the quorum, and return the answer for the operator.
 
-        Return None if the group has no connected agent, or may hold state that is not outdated.
+        Do nothing and return None if `name` is empty, if the group has no connected agent, or if it
+        is a stranger, whose state the job may still need.
         """
         links = self.book.links_of(name)
         if not name or not links or name in _strangers(status):
@@ -115,15 +121,17 @@ class Orders:
     ) -> None:
         """Start a timer that ends a drained member, if it is still there and holds no state.
 
-        A group may hang while it follows the steps and still copies the state. It then drops out of
-        the quorum, and never reaches the step boundary at which it would leave.
+        A drained member normally leaves by itself, at its next step boundary. But suppose it is a
+        partial member, and hangs while it still copies the state. It then drops out of the quorum,
+        never reaches that boundary, and its processes would stay. So after `grace_s` its agents are
+        told to end them.
         """
         links = self.book.links_of(name)
 
         def end_if_it_lingers() -> None:
             del self._drain_timers[name]
             status = get_status()
-            # Other links mean that the group has left, and was started again.
+            # If the group's links have changed, it has left, and may have been started again.
             if status is None or self.book.links_of(name) != links:
                 return
             if _holds_no_state(name, status) and name not in _strangers(status):
@@ -153,14 +161,21 @@ class Orders:
     # ---- the job
 
     def stop(self, members: Iterable[str], status: Status, grace_s: float) -> None:
-        """Let the groups that hold state end by themselves, and end all others. None restarts."""
+        """Tell the agents that the job is stopped, so that they start no group again.
+
+        Groups that hold state get LET_END: they leave at a step boundary, and end by themselves.
+        All other groups get END, and their agents end them with signals.
+        """
+        # If the job is stalled when it is first stopped, keep that fact for the status.
         if not self.book.is_stopped:
             self.book.last_stall = stall_of_members(status)
-        # `is_stopped` describes the agents' current run. Without an agent there is no such run.
+        # `is_stopped` says that the connected agents were stopped, and holds until the job is
+        # started again with new agents. If no agent is connected, there is none that it applies to.
         has_agents = bool(self.book.groups())
         self.book.is_stopped = has_agents
         holders = {*members, *_strangers(status)}
-        # Once the members have left, they may still be writing the last checkpoint.
+        # If the job has ended already, there are no members. But the former members may still be
+        # writing the last checkpoint, so they get LET_END too.
         are_saving = status["ended"]
         for name in self.book.groups():
             # A plain script has no Manager, so it will not end by itself. Agents report a step only
@@ -177,11 +192,13 @@ class Orders:
     def job_ended(self, get_status: Callable[[], Status | None], grace_s: float) -> None:
         """Start a timer that ends the groups which are still computing but hold no state.
 
-        Such a group cannot hear that the job is over, and its agent would wait for it forever. The
-        timer fires before the grace period ends.
+        Suppose a new group hangs in its first steps while the others leave and end the job. Its
+        script never notices that the job is over, and its agent would wait for it forever.
         """
         self._cancel_timers()
-        # Before the job ended, its leaving groups may have waited for PATIENT_SHARE of `grace_s`.
+        # The timer must fire within `grace_s` of the request to leave. Of 20 s, the leaving groups
+        # may have spent 16 s (PATIENT_SHARE) waiting for the new group before the job ended. That
+        # leaves 4 s, and the timer fires after half of those.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             grace_left_s / 2, self._end_outsiders, get_status
@@ -202,10 +219,11 @@ def _display_name(name: str) -> str:
 
 
 def _outsider_grace_s(status: Status, grace_s: float) -> float | None:
-    """Return the shortened time from SIGTERM to SIGKILL for a group outside of the quorum.
+    """Return the time from SIGTERM to SIGKILL for a group outside of the quorum.
 
-    Return None, which means the usual time, if there is no quorum, as after a restart of the
-    lighthouse. The group may then have state to save.
+    While there is a quorum, its members have the job's state, so a short time is enough. Without a
+    quorum, as after a restart of the lighthouse, this group may have state to save. The result is
+    then None, which lets the agent use its own timeout.
     """
     return PATIENT_SHARE * grace_s if status["quorum_members"] else None
 
@@ -223,11 +241,13 @@ def _holds_no_state(name: str, status: Status) -> bool:
 
 def _check_that_others_hold_the_state(name: str, status: Status) -> None:
     """Raise LookupError if the end of this group would lose steps that nobody else has."""
+    # These groups are in the quorum and hold state.
     holders = {
         row["replica_id"]
         for row in status["members"]
         if row["connected"] and row["holds_state"] and row["state"] == "member"
     }
+    # This asks whether the group itself holds state, in the quorum or outside of it.
     is_holder = any(
         row["replica_id"] == name and row["connected"] and row["holds_state"]
         for row in status["members"]

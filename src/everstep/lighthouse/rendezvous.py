@@ -2,6 +2,9 @@
 
 Each (job, replica group) has one rendezvous, which starts when its first node connects. The clients
 are *agents*, each a node's `everstep run`. A *link* is an agent's WebSocket, known by its number.
+An agent has one link for each group that it runs.
+
+This file only routes messages. The rules of a rendezvous are in core/rendezvous/rendezvous.py.
 """
 
 import asyncio
@@ -48,9 +51,11 @@ if TYPE_CHECKING:
 GROUPS_MAX = 20_000
 # The timeout for agents to answer a request for their workers' logs.
 LOGS_TIMEOUT_S = 5.0
+# At most this many nodes of a group are asked for their logs.
 LOGS_NODES_MAX = 16
 
-# The class `Job` runs any state machine with its links: here that of a rendezvous, not of a job.
+# Despite its name, the class `Job` can run any state machine that has links. Here it runs that of
+# one rendezvous.
 Rendezvous = Job[RendezvousMachine]
 
 log = logging.getLogger("everstep.lighthouse")
@@ -59,6 +64,7 @@ log = logging.getLogger("everstep.lighthouse")
 class _SharedByGroups(NamedTuple):
     """What the rendezvous of all groups of one job share."""
 
+    # These are the nodes that may not join.
     exclusions: Exclusions
     # These are the groups that lack nodes.
     vacancies: Vacancies
@@ -81,7 +87,7 @@ class RendezvousServer:
         # Every rendezvous, by job and group.
         self._by_job_and_group: dict[tuple[str, str], Rendezvous] = {}
         self._shared: dict[str, _SharedByGroups] = {}
-        # The last report of each link's agent.
+        # For each link that has joined a rendezvous, the workers that its agent has last reported.
         self._worker_reports: dict[int, WorkersRunning] = {}
         # The requests for logs that are not answered yet, by link and number of the request.
         self._pending_logs: dict[tuple[int, int], asyncio.Future[str]] = {}
@@ -127,9 +133,10 @@ class RendezvousServer:
         self._shared[job_id].exclusions.admit(node)
 
     def stop_seating(self, job_id: str, why: str) -> bool:
-        """Tell the nodes of `--replica-groups auto` of a stop. Return False if there are none.
+        """Tell the job's seating rendezvous that the job is stopped. Return False if it has none.
 
-        *Seating* is the assignment of these nodes to replica groups.
+        Under `--replica-groups auto`, all nodes meet in one rendezvous that gives each of them the
+        number of its replica group. That is called *seating* (core/rendezvous/seats.py).
         """
         seating = [
             rendezvous
@@ -173,9 +180,10 @@ class RendezvousServer:
         return job_id in self._job_of.values()
 
     def last_worker_reports(self, job_id: str) -> list[LinkMessage]:
-        """Return the agents' last reports of their workers, for a job that starts again.
+        """Return each agent's last report of which workers it runs.
 
-        The agents do not send these reports again.
+        If the job's state machine crashes, the agents' links stay open, so the agents see no reason
+        to report again. The new state machine gets these reports instead (jobs.py).
         """
         return [
             LinkMessage(link, report)
@@ -192,6 +200,13 @@ class RendezvousServer:
         self._job_of[link] = job_id
 
     def message(self, link: int, message: FromNode) -> None:
+        """Route a node's message.
+
+        The first message on a link must be NodeHello, which names the group and so the rendezvous.
+        Most messages go to that rendezvous. But an agent uses the same link for three other things:
+        logs go to the waiting `logs` call, news for the status go to the job's Orders, and reports
+        on workers (FromAgent) go to the job's state machine.
+        """
         rendezvous = self._rendezvous_of.get(link)
         if rendezvous is None:
             if not isinstance(message, NodeHello):
@@ -231,8 +246,8 @@ class RendezvousServer:
         rendezvous = self._rendezvous_of[link] = rendezvous_or_refusal
         # `open_links` is a dict that serves as an ordered set.
         rendezvous.open_links[link] = None
-        # Register the agent with the job before it has workers, so that it gets each Incident, a
-        # line that every node writes into its log.
+        # The job learns of an agent from a report on its workers. We make up an empty report, so
+        # that an agent without workers also gets each Incident, a line for the log of every node.
         self._pass_to_job(link, WorkersRunning(()))
         # `book` records the job's agents: which group each runs, and what it has launched.
         self._jobs.orders(self._job_of[link]).book.came(link, hello.group, hello.node)
@@ -245,6 +260,7 @@ class RendezvousServer:
 
     def closed(self, link: int, detail: str) -> None:
         job_id = self._job_of.pop(link, None)
+        # A link has a report exactly if `_register` has made it known to the job and to `book`.
         if self._worker_reports.pop(link, None) is not None and job_id is not None:
             self._jobs.on_agent_event(job_id, LinkClosed(link))
             self._jobs.orders(job_id).book.gone(link)
@@ -278,9 +294,10 @@ class RendezvousServer:
             heartbeat_timeout_s=self._settings.node_timeout_s,
             link_grace_s=self._settings.link_grace_s,
         )
-        # If this lighthouse has just restored the job from its record, the nodes that are alive
-        # reconnect within seconds, so the rendezvous waits for them. A group whose first node
-        # connects later has no others to wait for, unless that node names an earlier round.
+        # Suppose the lighthouse has just restored this job from its record. The group's nodes may
+        # then still be running, and will reconnect within seconds. `has_run_before` makes the
+        # rendezvous wait for them before it forms a new round. If the job was restored longer ago,
+        # the rendezvous waits only if a node's hello names an earlier round.
         restored_at = self._jobs.restored_at.get(job_id)
         if restored_at is not None and time.monotonic() < restored_at + config.return_timeout_s:
             config = msgspec.structs.replace(config, has_run_before=True)

@@ -2,6 +2,9 @@
 
 `everstep run` makes a token for its lighthouse to keep other users out. The user who started it may
 read the status with curl without the token, since that user can read the token's file anyway.
+
+The kernel lists the TCP sockets of this machine, each with its owner, in /proc/net/tcp. We look
+there for the client's end of the connection.
 """
 
 import ipaddress
@@ -17,7 +20,8 @@ from everstep.settings.config import is_loopback
 
 # This is how /proc/net/tcp writes the state of an open connection.
 ESTABLISHED = "01"
-# These are columns of that file. The slice is a socket's address, its peer's address and its state.
+# These are column numbers in that file. Columns 1 to 3 have a socket's own address, its peer's
+# address and its state.
 ADDRESSES_AND_STATE = slice(1, 4)
 OWNER_UID = 7
 

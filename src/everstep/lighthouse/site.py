@@ -49,7 +49,8 @@ class Site:
         self._readers: collections.Counter[str] = collections.Counter()
         # The newest summary for each of these keys, in JSON.
         self._summaries: dict[str, bytes] = {}
-        # The streams wait for this future.
+        # This future is resolved and replaced whenever the summaries are rebuilt. Each page's
+        # stream waits for it, and then sends the new summary.
         self._next_rebuild: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._rebuild_task: asyncio.Task[None] | None = None
         self._is_closed = False
@@ -96,8 +97,8 @@ class Site:
     async def watch(self, request: web.Request, *, may_operate: bool) -> web.StreamResponse:
         """Stream summaries to one page until it goes away.
 
-        `may_operate` says whether this reader's key allows an operator's requests. If so, the page
-        shows its buttons.
+        `may_operate` says whether the page is authorized to send an operator's requests, such as
+        `stop`. If so, it shows its buttons.
         """
         job_id = request.query.get("job", "")
         if self._readers.total() >= READERS_MAX:
@@ -117,6 +118,7 @@ class Site:
                     self._rebuild_task = asyncio.get_running_loop().create_task(
                         self._rebuild_periodically()
                     )
+                # Take the future before writing, so that a rebuild during the write is not missed.
                 rebuild = self._next_rebuild
                 await write(response, b"data: %s\n\n" % self._summaries[job_id])
                 # All streams share this future, so cancelling one stream must not cancel it.
@@ -136,6 +138,7 @@ class Site:
         took_s = 0.0
         try:
             while self._readers:
+                # If the last rebuild took 30 ms of CPU time, a share of 1% means a pause of 3 s.
                 await asyncio.sleep(max(INTERVAL_S, took_s / CPU_SHARE_MAX))
                 began_at = time.thread_time()
                 self._summaries = {job_id: self._build(job_id) for job_id in self._readers}

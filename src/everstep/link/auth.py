@@ -65,8 +65,8 @@ class Accepted(msgspec.Struct, frozen=True, tag="accepted"):
     """The server accepts the client, and gives its own proof. This ends the handshake."""
 
     mac: str = ""
-    # With failover, the HOST:PORT of each agent that forwards to this lighthouse. The first is the
-    # agent in which the lighthouse runs.
+    # Under failover, the HOST:PORT of each agent that forwards to this lighthouse. The first is the
+    # agent in which the lighthouse runs. Without failover this is empty.
     doors: tuple[str, ...] = ()
 
 
@@ -169,7 +169,10 @@ def check_answer(token: bytes | None, challenge: Challenge, answer: Answer) -> A
 
 
 def make_answer(challenge: Challenge, credentials: Credentials) -> Answer:
-    """Make the client's Answer. Raises LighthouseRefused if only the client has a token."""
+    """Make the client's Answer.
+
+    Raises LighthouseRefused if the client has a token and the server asks for none.
+    """
     if credentials.token is not None and not challenge.wants_token:
         raise LighthouseRefused(RefusalCode.BAD_TOKEN, _SERVER_HAS_NO_TOKEN)
     unsigned = Answer(

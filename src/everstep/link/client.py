@@ -1,8 +1,9 @@
 """The client's end of a *link*: a WebSocket to the lighthouse, reopened whenever it is lost.
 
 The link has its own thread and event loop, so that it answers while the training thread computes.
-While the link is down nothing is queued, since Hello, the first message on the next connection,
-tells the lighthouse all that it needs to know about this client.
+
+Messages that are sent while the link is down are dropped. They need no queue, because each
+connection begins with a Hello, which tells the lighthouse all that it needs to know of this client.
 """
 
 import asyncio
@@ -38,15 +39,16 @@ from everstep.net.peer_auth import set_tcp_options
 # The pause between connection attempts begins at RETRY_FIRST_S and doubles up to RETRY_MAX_S.
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
-# The maximum pause with several lighthouses. It is shorter, since the one that takes over may have
-# to handle a failure at once.
+# This replaces RETRY_MAX_S if the client was given several addresses. A lighthouse that takes over
+# from another may have to handle a failure at once, so its clients must find it quickly.
 RETRY_MAX_OF_SEVERAL_S = 0.25
 # After a link that has lived this long, the pauses begin at RETRY_FIRST_S again.
 STABLE_LINK_S = 1.0
-# The minimum timeout of one connection attempt, so that we learn why it fails. The overall connect
-# timeout may be exceeded by this much.
+# Even just before the overall connect timeout, an attempt gets this long. A shorter one could only
+# time out, and would hide the real error. So the overall timeout may be exceeded by this much.
 DIAL_TIMEOUT_MIN_S = 1.0
 QUEUE_MESSAGES_MAX = 1024
+# The maximum number of addresses to try, once `_try_other_doors` has added some.
 URLS_MAX = 16
 # A warning is logged after this long without a link. The delay gives a lighthouse that starts
 # together with this process the time to begin listening.
@@ -77,9 +79,9 @@ class LinkHandler(Protocol[MessageT]):
     def on_failed(self, error: Exception) -> None:
         """The link and its thread have ended for good.
 
-        Before the first connection the error is LighthouseRefused, LighthouseUnreachable or
-        ConfigError, and any other is a bug. After the first connection the client never gives up:
-        it logs a refusal and tries again.
+        The client gives up only before its first connection, with LighthouseRefused,
+        LighthouseUnreachable or ConfigError. Later it logs a refusal and tries again. Any other
+        error is a bug, and may come at any time.
         """
 
 
@@ -107,11 +109,13 @@ class LinkClient(Generic[MessageT]):
         self._has_ever_opened = False
         # True once the lighthouse has refused our protocol version. The client keeps trying.
         self.waits_for_upgrade = False
-        # The handler reports a refusal, so the disconnect that follows it is not logged.
+        # The lighthouse may close a link after it has sent a refusal. The handler reports the
+        # refusal, so we do not log that disconnect as well.
         self._last_message_was_refusal = False
         self._opened_or_gave_up = threading.Event()
         self._error: Exception | None = None
         self._why_no_link = ""
+        # After a link is lost, this is when to warn that the lighthouse is gone, unless it is back.
         self._warn_of_loss_at: float | None = None
         self._has_warned_of_loss = False
         self._thread: threading.Thread | None = None
@@ -140,7 +144,8 @@ class LinkClient(Generic[MessageT]):
     def start(self) -> None:
         assert self._thread is None, "a LinkClient starts once"
         # A forked child must not keep our sockets (net/fork_guard.py), not even one that is still
-        # connecting. The loop's selector knows them all, so we create it here for `_fds` to ask.
+        # connecting. Only the loop's selector knows them all. We create the selector ourselves, so
+        # that `_fds` can ask it for them.
         self._selector = selectors.DefaultSelector()
         self._loop = asyncio.SelectorEventLoop(self._selector)
         thread = threading.Thread(target=self._thread_main, name="everstep-link", daemon=True)
@@ -165,6 +170,7 @@ class LinkClient(Generic[MessageT]):
         if outbox is None:
             return "the link is down"
         if len(outbox) >= QUEUE_MESSAGES_MAX:
+            # Give up this link with its queue. The client then connects again.
             self._outbox = None
             reason = f"{QUEUE_MESSAGES_MAX} messages wait already: the lighthouse does not read"
             self.call(lambda: self._request_link_end(reason))
@@ -236,8 +242,9 @@ class LinkClient(Generic[MessageT]):
     async def _keep_connected(self) -> None:
         """Connect, and reconnect whenever the link ends. This raises only before the first link."""
         give_up_at = time.monotonic() + self._target.connect_timeout_s
-        # Before the first link, attempts and pauses are cut short at this time. It is first the
-        # time for the warning, and after that `give_up_at`.
+        # Until the first link opens, this loop has two things to do on time: to warn at
+        # WARN_AFTER_S, and to raise at `give_up_at`. `warn_at` is whichever comes next, so after
+        # the warning it equals `give_up_at`. Attempts and pauses are cut short at `warn_at`.
         warn_at = min(give_up_at, time.monotonic() + WARN_AFTER_S)
         backoff_s = RETRY_FIRST_S
         backoff_max_s = RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
@@ -253,7 +260,8 @@ class LinkClient(Generic[MessageT]):
                     await self._connect_once(session, None if self._has_ever_opened else warn_at)
                 except LighthouseRefused as error:
                     if error.code is RefusalCode.BAD_VERSION:
-                        # An upgrade is under way. Giving up would use up the job's restarts.
+                        # Assume that an upgrade is under way, and restart the timeout. If we gave
+                        # up, each failed start of this process would use up one restart of the job.
                         self.waits_for_upgrade = True
                         give_up_at = warn_at = time.monotonic() + self._target.connect_timeout_s
                     elif not self._has_ever_opened and error.code is not RefusalCode.BUSY:
@@ -285,6 +293,7 @@ class LinkClient(Generic[MessageT]):
                             self._unreachable_message("yet"),
                             give_up_at - now,
                         )
+                # The time since `began_at` covers the attempt, and the link's life if one opened.
                 if now - began_at > STABLE_LINK_S and self._has_ever_opened:
                     backoff_s = RETRY_FIRST_S
                 pause_s = backoff_s * random.uniform(0.5, 1.0)
@@ -307,7 +316,10 @@ class LinkClient(Generic[MessageT]):
     async def _connect_once(
         self, session: aiohttp.ClientSession, soft_deadline: float | None
     ) -> None:
-        """Open one link and serve it until it ends. The deadline is for connecting."""
+        """Open one link and serve it until it ends.
+
+        `soft_deadline` can shorten the timeout for connecting, but not below DIAL_TIMEOUT_MIN_S.
+        """
         timeout_s = CONNECT_TIMEOUT_S + auth.HANDSHAKE_S
         if soft_deadline is not None:
             timeout_s = min(timeout_s, max(DIAL_TIMEOUT_MIN_S, soft_deadline - time.monotonic()))
@@ -336,7 +348,8 @@ class LinkClient(Generic[MessageT]):
                 return reader.result()
             if writer.done():
                 return describe_error(writer.exception())
-            # This side ends the link. If the client is closing, its last frames still go out.
+            # `_end_reason` is set, so this process ends the link. If that is because of `close`,
+            # the queued frames still go out, since one of them may be the Goodbye.
             writer.cancel()
             await asyncio.wait({writer})
             while self._is_stopping and outbox:
@@ -407,6 +420,7 @@ class LinkClient(Generic[MessageT]):
         self._handler.on_close(detail)
 
     def _begin_stop(self) -> None:
+        """End the open link in good order, or cancel the attempts to connect if none is open."""
         self._is_stopping = True
         if self._end_reason is not None and not self._end_reason.done():
             self._request_link_end("closed by this process")
@@ -457,4 +471,5 @@ class LinkClient(Generic[MessageT]):
         """Return the descriptors that a forked child must not keep."""
         if self._selector is not None:
             return list(self._selector.get_map() or ())  # type: ignore[arg-type]
+        # `run` is awaited on the caller's own loop, so we know only the socket of the open link.
         return [self._fd] if self.is_open and self._fd >= 0 else []

@@ -31,7 +31,8 @@ def encode(message: LinkMessage) -> bytes:
     try:
         frame = _encoder.encode(message)
     except UnicodeEncodeError:
-        # The message may quote an exception that names a file whose name is not UTF-8.
+        # A text in the message is not valid Unicode, such as an error that quotes a file name in
+        # another encoding. Replace the bad characters, so that the message can still be sent.
         frame = _encoder.encode(_as_utf8(msgspec.to_builtins(message, builtin_types=(bytes,))))
     if len(frame) > FRAME_BYTES_MAX:
         raise LocalProtocolError(

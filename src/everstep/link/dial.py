@@ -35,9 +35,11 @@ DialTask = asyncio.Task[tuple[aiohttp.ClientWebSocketResponse, auth.Accepted]]
 class LinkTarget:
     """The lighthouse's address and our credentials.
 
-    `url` is as `config.lighthouse_url` returns it, and may list several URLs with commas. These are
-    either lighthouses of which only the leader answers, or agents' ports (*doors*) that all forward
-    to the same lighthouse.
+    `url` is as `config.lighthouse_url` returns it, and may list several URLs with commas. Such a
+    list is one of two things:
+
+    - Several lighthouses that share one `--state`. Only the one that leads accepts links.
+    - Under failover, agents' ports (*doors*), which all forward to the same lighthouse.
     """
 
     url: str
@@ -71,7 +73,10 @@ class LinkTarget:
 
 
 def not_a_lighthouse_message(url: str) -> str:
-    """Return the error message for a lighthouse URL that answers with a web page."""
+    """Return the error message for a URL at which something other than a lighthouse's API answers.
+
+    If the URL is that of a job's web page, the message says what to give instead.
+    """
     page = addresses.as_page(url)
     if page is None:
         return f"what answers at {url} is no lighthouse: check the port, and the path if it has one"
@@ -90,6 +95,9 @@ async def dial(
 ) -> aiohttp.ClientWebSocketResponse:
     """Connect to the lighthouse that leads, and return once both sides are authenticated.
 
+    All of the target's URLs are tried at once. If two different lighthouses accept us, the groups
+    of one job could end up at different ones, so this raises LighthouseRefused.
+
     Under failover, `on_doors` gets the addresses of the agents that forward to this lighthouse.
 
     Raises LighthouseRefused, RemoteProtocolError, and aiohttp's and the system's errors.
@@ -104,14 +112,15 @@ async def dial(
             errors += [error for task in done if (error := task.exception()) is not None]
             connected = [task for task in done if task.exception() is None]
         if not connected:
+            # A refusal says more than a failure to connect, so raise it if there is one.
             refusals = [error for error in errors if isinstance(error, LighthouseRefused)]
             raise refusals[0] if refusals else errors[0]
         # Give the other URLs a moment to answer too, and then count again.
         await asyncio.wait(url_of_task.keys(), timeout=SECOND_ANSWER_WAIT_S)
         connected = [task for task in url_of_task if task.done() and task.exception() is None]
         websockets, answers = zip(*(task.result() for task in connected), strict=True)
-        # Several doors may lead to one lighthouse. Each answer lists first the door of the agent
-        # that runs the lighthouse, so that door identifies it.
+        # Several answers are fine if they come from one lighthouse, through different doors.
+        # `doors[0]` is the door of the agent that runs the lighthouse, and so identifies it.
         is_one_lighthouse = len(connected) == 1 or all(
             answer.doors and answer.doors[0] == answers[0].doors[0] for answer in answers
         )
@@ -145,6 +154,7 @@ async def _dial_one(
             heartbeat=PING_INTERVAL_S if len(target.urls) > 1 else None,
         )
     except aiohttp.WSServerHandshakeError as error:
+        # Status 200 means that we got a web page where we asked for a WebSocket.
         if error.status == HTTPStatus.OK and addresses.as_page(url) is not None:
             raise LighthouseRefused(
                 RefusalCode.BAD_CONFIG, not_a_lighthouse_message(url)
@@ -225,7 +235,7 @@ def describe_error(error: BaseException | None) -> str:
             return "no answer in time"
         case OSError(errno=int(number)) if number > 0:
             return os.strerror(number).lower()
-        case ConnectionResetError():  # aiohttp's own
+        case ConnectionResetError():  # aiohttp's own, which has no errno
             return "the connection closed"
         case _:
             return str(error) or type(error).__name__

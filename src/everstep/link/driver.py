@@ -2,8 +2,7 @@
 
 The driver passes events and the time to the machine. The machine returns *effects*, such as
 messages to send, which the driver performs. The machine also has a next deadline, at which the
-driver's one timer calls `tick` (the idea is aioquic's). An event loop may wake slightly early, so
-the time that is passed to `tick` is never before that deadline.
+driver's one timer calls `tick` (the idea is aioquic's).
 """
 
 import asyncio
@@ -53,12 +52,13 @@ class Driver(Generic[EventT]):
         self._clock = clock
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
-        # This is read and written under the lock.
+        # When the timer is to fire, or None if it is not set. Any thread may change this under the
+        # lock. The loop's thread then sets `_timer` to match, in `_set_timer`.
         self._timer_deadline: float | None = None
         self._is_closed = False
 
     def attach(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Start the timer. Call this on the loop's thread. `receive` may be called earlier."""
+        """Start the timer. Call this on the loop's thread. `receive` works before this call too."""
         with self._lock:
             self._loop = loop
             self._arm()
@@ -129,6 +129,8 @@ class Driver(Generic[EventT]):
             self._timer = None
             if self._is_closed or timer_deadline is None:
                 return
+            # An event loop may wake slightly early. The machine would then find nothing due, so we
+            # pass it at least the time that the timer was set for.
             now = max(timer_deadline, self._clock())
             deadline = self._machine.next_deadline()
             if deadline is not None and now >= deadline:

@@ -1,11 +1,11 @@
 """Finds out whether another agent's `--rdzv-endpoint` is ours in another spelling.
 
-A *letter* is a message between agents. One kind of it, a View, names the sender's endpoints. Agents
-tell jobs apart by comparing those as text (core/failover/council.py). But `node0`,
-`node0.example.com` and `10.0.0.1` may be one host.
+Two jobs may have the same token and id. So an agent checks that another agent belongs to its own
+job, by looking for an endpoint that both have (core/failover/council.py). It finds the other's
+endpoints in a View, which is one kind of *letter* (a message between agents).
 
-Both sides' names are resolved only when they are compared. An address that was resolved at the
-job's start could belong to another job's machine by now, as the address of a pod does.
+That check compares texts, but `node0`, `node0.example.com` and `10.0.0.1` may be one host. This
+file resolves the names, and compares the addresses.
 """
 
 import asyncio
@@ -19,13 +19,15 @@ from everstep.core.types import host_and_port
 
 # The same endpoints are compared at most once in this time.
 COMPARE_INTERVAL_S = 1.0
+# At most this many comparisons run at once.
 COMPARISONS_MAX = 16
 
 
 class EndpointNames:
     """Compares other agents' endpoints with ours. Use it on one event loop, and `close` it there.
 
-    If they name the same address, `deliver` gets the letter again, with our spelling added.
+    If one of a letter's endpoints has the same address as one of ours, `deliver` gets that letter a
+    second time, with our endpoints added to the sender's. The comparison of texts then succeeds.
     """
 
     def __init__(self, our_endpoints: tuple[str, ...], deliver: Callable[[Letter], None]) -> None:
@@ -51,6 +53,8 @@ class EndpointNames:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _compare(self, letter: Letter, view: View) -> None:
+        # Our own names are resolved each time too. An address from the job's start could belong to
+        # another job's machine by now, as happens with the addresses of Kubernetes pods.
         our_addresses = await _resolve(self._our_endpoints)
         their_addresses = await _resolve(view.endpoints)
         if our_addresses & their_addresses:

@@ -52,8 +52,9 @@ class Introduction(msgspec.Struct, frozen=True):
 class _ChannelThread:
     """The thread that runs one end of the channel.
 
-    It also guards that end's sockets from `start` to `join`. A child that is forked in this time
-    releases them, so that the other end notices when this process dies (net/fork_guard.py).
+    From `start` to `join`, it also makes every forked child release this end's sockets
+    (net/fork_guard.py). Otherwise a child, such as a DataLoader worker, would keep the connection
+    open after this process has died, and the other end would not notice the death.
     """
 
     def __init__(self) -> None:
@@ -104,8 +105,10 @@ class GroupClient:
     def connect(self, locate: Callable[[], tuple[str, int, bytes]], timeout_s: float) -> None:
         """Connect to the leader, and start the channel's thread.
 
-        `locate` returns the leader's host and port, and the group's key. Raise OSError if the
-        leader does not come in time.
+        `locate` returns the leader's host and port, and the group's key. It is called before each
+        try, since at first it may return the address of the leader of an earlier start.
+
+        Raises OSError if no try succeeds within `timeout_s`.
         """
         deadline = time.monotonic() + timeout_s
         while True:
@@ -128,6 +131,7 @@ class GroupClient:
                 try:
                     self._sock.sendall(encoded)
                 except OSError:
+                    # The channel's thread then finds the connection ended, and tells the handler.
                     _shut_down(self._sock)
 
     def close(self) -> None:
@@ -147,7 +151,7 @@ class GroupClient:
     def _connect_once(self, host: str, port: int, key: bytes, deadline: float) -> socket.socket:
         about = msgspec.msgpack.encode(Introduction(self._rank, self._worker, __version__))
         # A try gets at least RETRY_PAUSE_S, even at the deadline. It gets at most HANDSHAKE_S,
-        # because a new leader may listen at another address by now.
+        # because this address may be outdated, and only the next try calls `locate` again.
         now = time.monotonic()
         try_deadline = min(max(deadline, now + RETRY_PAUSE_S), now + HANDSHAKE_S)
         badge = Badge(secret=key, purpose=PURPOSE, about=about)
@@ -228,6 +232,7 @@ class GroupServer:
         """Start to listen, and return `host:port`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, port), family=family, backlog=self._size)
+        # The gate accepts connections, and lets in only awaited followers that know the key.
         gate = Gate(listener, Badge(secret=self._key, purpose=PURPOSE), self._is_awaited_follower)
         server = self._server = FrameServer(gate, self, _to_leader_decoder, FRAME_BYTES_MAX)
         # Read the address first: the thread closes the listener once all followers have connected.
@@ -263,6 +268,7 @@ class GroupServer:
     # ---- the channel's thread
 
     def _run(self, server: FrameServer[ToLeader]) -> None:
+        """Accept followers until all have come, and serve them until no connection is left."""
         follower_count = self._size - 1
         while not self._is_closing and len(self._rank_of_connection) < follower_count:
             server.poll(POLL_INTERVAL_S)

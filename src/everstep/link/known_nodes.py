@@ -1,8 +1,8 @@
 """Saves the node addresses of each job with failover in a file on this machine.
 
 The file lets a restarted agent (`everstep run`), or `everstep status`, find the job even if the
-node at `--rdzv-endpoint` is dead. It is only a hint: the job's leader invites a node that has lost
-its file. *Voters* are the agents that elect the leader (core/failover/council.py).
+node at `--rdzv-endpoint` is dead. An agent can do without the file: the agent that leads keeps
+polling the addresses of lost nodes, and so finds a new agent there (core/failover/council.py).
 """
 
 import contextlib
@@ -23,10 +23,12 @@ class KnownNodes(msgspec.Struct, frozen=True, kw_only=True):
     job_id: str
     # The addresses that were given as `--rdzv-endpoint`.
     endpoints: tuple[str, ...]
+    # The addresses of the agents that elect who runs the lighthouse.
     voters: tuple[str, ...] = ()
     # True if the job uses the token from `local_lighthouses.own_token`.
     has_own_token: bool = False
-    # If the job has finished, the id of its council (its agents under failover). Otherwise "".
+    # If the training is complete, this is the id of the council that ran it, and otherwise "". The
+    # next agent here does not join that council, whose last agents may still be ending.
     finished_with: str = ""
 
 
@@ -47,7 +49,10 @@ def recall(job_id: str, endpoints: tuple[str, ...]) -> KnownNodes:
 
 
 def last_seen_at(url: str, job_id: str) -> KnownNodes | None:
-    """Return the running job of this name that was seen at one of the comma-separated URLs."""
+    """Return the saved nodes of a running job with this id, if one of them is at `url`.
+
+    `url` may list several URLs with commas.
+    """
     addresses = {each.removeprefix("http://") for each in url.split(",")}
     # If the folder is unusable, no agent can have written into it.
     with contextlib.suppress(ConfigError):

@@ -2,8 +2,10 @@
 
 Their messages are *letters* (core/failover/letters.py).
 
-A connection begins as an HTTP request, so that a lighthouse without failover refuses it at once.
-Both ends then prove that they know the job token and the job id, as in net/peer_auth.py:
+The *caller* opens a connection, and the *listener* accepts it. The caller may reach a lighthouse
+without failover instead of an agent. So it begins with an HTTP request, which such a lighthouse
+refuses at once. Both ends then prove that they know the job token and the job id, as in
+net/peer_auth.py:
 
     caller     REQUEST
     listener   SWITCHING, its nonce
@@ -42,7 +44,8 @@ from everstep.net.peer_auth import (
 REQUEST = b"GET /voters HTTP/1.1\r\nHost: localhost\r\n\r\n"
 SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
 CONNECT_TIMEOUT_S = 2.0
-# A connection on which nothing has arrived for this long is closed. The next letter opens another.
+# At this interval, connections on which nothing has arrived since the last check are closed. The
+# next letter opens another.
 IDLE_TIMEOUT_S = 5.0
 # A letter may carry a Raft entry with the journal's record, which grows with the job.
 LETTER_BYTES_MAX = 64 << 20
@@ -103,6 +106,7 @@ class Letters:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def send(self, address: str, letter: Letter) -> None:
+        """Send a letter, and connect first if need be. This never blocks, and may drop it."""
         connection = self._routes.get(address)
         if connection is not None:
             transport = connection.writer.transport
@@ -167,7 +171,8 @@ class Letters:
         self.reasons[address] = (
             "the connection closed" if isinstance(error, EOFError) else describe_error(error)
         )
-        # A refusal or a foreign answer proves that no agent of this job is there. Silence does not.
+        # If the host refuses the connection, or something foreign answers, no agent of this job is
+        # there. Silence proves nothing, since an agent may be there and only be unreachable.
         has_host_answered = is_foreign or isinstance(error, ConnectionRefusedError)
         self._deliver(NoAnswer(address, has_host_answered))
 
@@ -213,6 +218,7 @@ class Letters:
         connection.last_received_at = time.monotonic()
         self._authenticated.add(connection)
         received = bytearray()
+        # The addresses that are routed over this connection. Their routes are removed at its end.
         addresses = {address for address, known in self._routes.items() if known is connection}
         try:
             while data := await connection.reader.read(READ_BYTES_MAX):

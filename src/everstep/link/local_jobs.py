@@ -60,7 +60,10 @@ def last_ended(job_id: str | None) -> Summary:
 
 
 def how_to_name(lighthouse: LocalLighthouse, among: Sequence[LocalLighthouse]) -> str:
-    """Return the options that select this job, with its script and start time in a `#` comment."""
+    """Return the options that select this job, with its script and start time in a `#` comment.
+
+    `among` has all jobs that the user must choose from, including this one.
+    """
     is_name_shared = sum(other.job_id == lighthouse.job_id for other in among) > 1
     # The job id `default` selects nothing, since it is the same as naming no job.
     needs_address = is_name_shared or lighthouse.job_id == "default"
@@ -90,7 +93,8 @@ def _possible_tokens(lighthouse: LocalLighthouse, given_token: bytes | None) -> 
     """Return the tokens that the job may have, the likeliest first."""
     tokens = []
     if lighthouse.token_file:
-        # The file may be gone by now, and the user may have given a copy of it.
+        # The job's token file may be gone by now. That is no error, since `given_token` may be the
+        # same token, from a copy of the file.
         with contextlib.suppress(ConfigError):
             tokens.append(job_token(token_file=lighthouse.token_file))
     elif lighthouse.is_private:

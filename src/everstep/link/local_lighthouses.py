@@ -5,7 +5,8 @@ the machine could end the job. The job's other agents and `everstep status` read
 folder $TMPDIR/everstep-UID, which only this user can open. The folder also holds:
 
 - an *entry* for each lighthouse: a file named after its port, with its address and its job;
-- the *reports* (saved web pages) of the last jobs that ended.
+- the *reports* (saved web pages) of the last jobs that ended;
+- the files of known_nodes.py.
 """
 
 import contextlib
@@ -52,7 +53,8 @@ def own_token() -> str:
     path = _folder() / "token"
     if not path.exists():
         candidate = _write_temporary(path, secrets.token_urlsafe(32).encode())
-        # If two agents get here at once, the token of the first one counts.
+        # Two agents may get here at once. Unlike a rename, `os.link` fails if the file exists, so
+        # the first agent's token stays, and both read it below.
         with contextlib.suppress(FileExistsError):
             os.link(candidate, path)
         candidate.unlink()
@@ -77,8 +79,8 @@ def forget(entry: LocalLighthouse) -> None:
 
 
 def find(url: str) -> LocalLighthouse | None:
-    """Return the entry of this user's lighthouse at this address, if it is on this machine."""
-    # A list of several addresses never names the lighthouse of an agent.
+    """Return the entry of this user's private (loopback only) lighthouse at `url`, or None."""
+    # Such a lighthouse has a single address, so a list of addresses means some other lighthouse.
     if "," in url or not is_loopback(urlsplit(url).hostname or ""):
         return None
     entry = _read_entry(_entry_path(url))
@@ -104,14 +106,15 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
     The entries of lighthouses that do not answer are removed.
     """
     found: dict[object, LocalLighthouse] = {}
-    # Entries are named after ports. A report's name may begin with a digit, but ends in ".html".
+    # Entries are named after ports, so their names begin and end with a digit. The names of reports
+    # may begin with a digit too, but they end in ".html".
     for path in sorted(_folder().glob("[0-9]*[0-9]")):
         entry = _read_entry(path)
         if entry is None:
             continue
         if _is_listening(entry.url):
-            # Under failover each agent of a job has an entry with the same endpoints, and only the
-            # first is returned. An entry without endpoints is told apart by its URL.
+            # Each job is returned once. Under failover all its agents here have entries, which
+            # share the endpoints. Without endpoints, the URL identifies the job's lighthouse.
             job = entry.job_id, entry.endpoints or entry.url
             found.setdefault(job, entry)
         else:

@@ -6,6 +6,9 @@ here block. The *link*, which is the connection to the lighthouse, runs on a thr
 An agent calls `next_round`, which blocks until there is a round. It then runs its workers until
 `needs_new_round` is true. Nothing is polled: the lighthouse pushes each change, which wakes up
 `wait_changed`.
+
+What to send is decided by NodeMachine (core/rendezvous/node.py). This file adds the link, the lock
+and the waiting.
 """
 
 import asyncio
@@ -53,11 +56,11 @@ from everstep.link.client import LinkClient
 from everstep.link.dial import LinkTarget
 
 LEAVE_TIMEOUT_S = 2.0
-# A node that waits for a round logs a warning after this time without news.
+# A node that waits for a round logs a warning if nothing has changed for this long.
 WARN_AFTER_S = 2.0
 # A newly started lighthouse keeps places free until the job's previous nodes have had time to
-# reconnect. A waiting node cannot tell whether that is why it waits, or whether it is a spare. So
-# its warnings begin with these words.
+# reconnect. A waiting node cannot tell whether that is why it waits, or whether it is a *spare*: a
+# node for which there is no place until another fails. So its warnings begin with these words.
 WAITING_PREFIX = "waiting: this takes a few seconds if the lighthouse has just started or moved"
 
 log = logging.getLogger("everstep.rendezvous")
@@ -78,11 +81,16 @@ class NodeClient:
     Call `start` first. After that any thread may call any method, but only one `next_round` may
     run at a time.
 
+    Four methods end something. `leave_round` ends the current round, and this node may join the
+    next. `leave` takes this node out for good, and `shutdown` also ends its link. `close` ends the
+    rendezvous for all nodes.
+
     An agent that has workers sets these callbacks before `start`:
 
-    - `on_fence(worker)` kills the worker. Its end is then reported like any other.
-    - `vouch(worker)` returns the state of the worker's process: a letter as in /proc, or "" if the
-      process is gone.
+    - `on_fence(worker)` kills a worker that the job has gone on without. The agent then reports its
+      end with `worker_ended`, like any other.
+    - `vouch(worker)` is called when the lighthouse hears nothing from a worker's group. It returns
+      the state of the worker's process: a letter as in /proc, or "" if the process is gone.
     - `on_incident(incident)` is called for each failure in the job.
     - `on_order(order)` gets an operator's orders, if `spec.launched` is set, as by `everstep run`.
     - `show_logs()` returns the end of what the workers have written. It may block.
@@ -104,10 +112,10 @@ class NodeClient:
         self._client: LinkClient[ToNode] = LinkClient(target, self, codec.decode_to_node)
         self._heartbeat_task: asyncio.Task[None] | None = None
         self._error: Exception | None = None
-        # If `worker_started` was given a pid, the lighthouse calls the worker "NAME:PID". This maps
-        # that to NAME, the worker's EVERSTEP_WORKER, which the agent uses.
+        # This maps the lighthouse's name of a worker, "NAME:PID", to the agent's name, "NAME". It
+        # has only the workers for which `worker_started` was given a pid.
         self._local_names: dict[str, str] = {}
-        # This is None while a link is open, and before the first one.
+        # When the last link was lost. This is None while a link is open, and before the first one.
         self._link_lost_at: float | None = None
 
     def __enter__(self) -> "NodeClient":
@@ -173,9 +181,10 @@ class NodeClient:
                     has_warned = self._warn_who_is_missing()
 
     def _warn_who_is_missing(self) -> bool:
-        """Log what this node waits for.
+        """Log what this node waits for, and return True.
 
-        Without a link, log nothing and return False. The link's own warning is then more useful.
+        Without a link, log nothing and return False. LinkClient then warns that the lighthouse is
+        missing, which is more useful.
         """
         spec = self._machine.spec
         if not self.is_open:
@@ -222,7 +231,8 @@ class NodeClient:
 
         Raises LighthouseUnreachable if the lighthouse has been away for the whole join timeout.
         """
-        # The wait for the first link is limited by the target's connect timeout instead.
+        # Either a link is open, or the first one is still being opened. LinkClient limits the wait
+        # for the first one, by the target's connect timeout.
         if self._link_lost_at is None:
             return self._changed.wait(WARN_AFTER_S)
         remaining_s = self._link_lost_at + self._machine.spec.join_timeout_s - time.monotonic()
@@ -294,6 +304,7 @@ class NodeClient:
 
     @property
     def why_dissolved(self) -> str:
+        """Why the lighthouse has ended the last round. It is "" once this node joins or leaves."""
         return self._machine.why_dissolved
 
     def wait_changed(self, is_wanted: Callable[["NodeClient"], bool], timeout_s: float) -> bool:
@@ -332,9 +343,10 @@ class NodeClient:
     def worker_started(self, worker: str, pid: int | None = None) -> None:
         """Report that a worker runs. Any thread may call this, and it never blocks.
 
-        Without `pid`, pass the result of `worker_name` as `worker`. With `pid`, pass the value of
-        the worker's EVERSTEP_WORKER variable, which all other calls and callbacks then use too. No
-        name may be used twice.
+        The lighthouse knows a worker as "NAME:PID", where NAME is the value of the worker's
+        EVERSTEP_WORKER variable. Either pass that whole name as `worker` (see `worker_name`), or
+        pass NAME and `pid`. All other calls and callbacks then use `worker` as it was given here.
+        No name may be used twice.
         """
         name = worker if pid is None else worker_name(worker, pid)
         with self._changed:
@@ -353,6 +365,7 @@ class NodeClient:
         was not started here.
         """
         with self._changed:
+            # Find the name by which the lighthouse knows this worker.
             name = next(
                 (name for name, local_name in self._local_names.items() if local_name == worker),
                 worker,
@@ -373,9 +386,10 @@ class NodeClient:
             return bool(messages)
 
     def tell(self, news: NodeNews) -> bool:
-        """Send this node's status news. Without a lighthouse, drop it and return False.
+        """Send news for the job's status, such as the workers' steps or the group's exit code.
 
-        Any thread may call this, and it never blocks.
+        Unlike `report`, this does not keep the message while the link is down: it drops it, and
+        returns False. Any thread may call this, and it never blocks.
         """
         with self._changed:
             if not self._machine.is_registered:
@@ -457,6 +471,10 @@ class NodeClient:
             self._client.send(message)
 
     def _raise_if_refused(self) -> None:
+        """Raise if this node has left, its link has failed for good, or it was refused.
+
+        The first two errors are raised by every call. A refusal is raised only once.
+        """
         if self._error is not None:
             raise self._error
         refusal = self._machine.take_refusal()

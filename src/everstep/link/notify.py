@@ -103,7 +103,8 @@ class Sender:
     def _deliver_with_retries(self, notification: Notification) -> None:
         title = notification.alarm.title
         for retries_done, pause_s in enumerate((*RETRY_PAUSES_S, None)):
-            # While the Sender closes, only a first try is repeated, and without the pause.
+            # The last try has no pause, and is not repeated. Once the Sender is closing there is no
+            # time for long pauses: a first try is repeated at once, and a later try not at all.
             may_retry = pause_s is not None and (retries_done == 0 or not self._is_closing.is_set())
             try:
                 deliver(self._receiver, notification)
@@ -136,7 +137,8 @@ def payload(url: str, notification: Notification) -> dict[str, Any]:
     if host in DISCORD_HOSTS:
         block = _as_code(_shortened(notification.body, DISCORD_CHARS_MAX))
         return {"content": f"{notification.first_line}\n{block}", "allowed_mentions": {"parse": []}}
-    # Slack takes <...> for a mention or a link, even in a block of code.
+    # Every other URL gets Slack's format. Slack takes <...> for a mention or a link, even in a
+    # block of code.
     body = _shortened(notification.body, BODY_CHARS_MAX)
     escaped = body.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
     return {
@@ -155,7 +157,11 @@ def _shortened(body: str, chars_max: int) -> str:
 
 
 def _as_code(text: str) -> str:
-    """Wrap the text in a Markdown code block. Zero-width spaces defuse its fences and @mentions."""
+    """Wrap the text in a Markdown code block.
+
+    A ``` in the text would end the block, and @channel would alert people. A zero-width space
+    between the backticks, and after the @, prevents both and is invisible.
+    """
     text = re.sub(r"`(?=`)", f"`{_ZERO_WIDTH_SPACE}", text)
     text = re.sub(r"(?<!\w)@", f"@{_ZERO_WIDTH_SPACE}", text)
     return f"```\n{text}\n```"
@@ -186,6 +192,7 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
 def _post(url: str, content: dict[str, Any]) -> None:
     parts = urlsplit(url)
     headers = {"Content-Type": "application/json", "User-Agent": "everstep"}
+    # urllib does not understand https://user:password@host, so send the credentials as a header.
     credentials, _, address = parts.netloc.rpartition("@")
     if credentials:
         encoded = base64.b64encode(unquote(credentials).encode()).decode()
@@ -221,7 +228,8 @@ def _post(url: str, content: dict[str, Any]) -> None:
 
 def _run_command(command: str, text: str) -> None:
     try:
-        # In its own session the command is not killed by the Ctrl-C that it is to report.
+        # The notification may be about a Ctrl-C. The command gets a session of its own, so that a
+        # Ctrl-C in the terminal does not kill it too.
         process = subprocess.Popen(
             command, shell=True, stdin=subprocess.PIPE, start_new_session=True
         )

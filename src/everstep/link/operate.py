@@ -1,5 +1,8 @@
 """The lighthouse's HTTP client: sends an operator's requests, and reads status and events.
 
+`ask` sends a request such as `drain` or `stop`, and `job_status` reads the status. Both block until
+the answer has come. `Subscription` reads the stream of a job's events:
+
     with Subscription(target) as events:
         for event in events: ...              # blocks, and ends when the subscription is closed
         event = events.next(timeout_s=5.0)    # raises TimeoutError
@@ -165,7 +168,8 @@ def request(
 def _check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: str) -> None:
     """Raise ConfigError if the response cannot have come from a lighthouse's API."""
     is_web_page = response.headers.get_content_type() == "text/html"
-    # An HTML page with a 5xx status may come from a proxy whose lighthouse is temporarily down.
+    # The API never answers with the type text/html. But a web page with a 5xx status proves
+    # nothing, since it may come from a proxy whose lighthouse is temporarily down.
     is_ok_or_not_found = response.status in (http.client.OK, http.client.NOT_FOUND)
     has_no_such_method = response.status in (
         http.client.METHOD_NOT_ALLOWED,
@@ -176,10 +180,17 @@ def _check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: st
 
 
 def _request_in_turn(target: LinkTarget, method: str, path: str, scope: str) -> str:
-    """Try the target's lighthouses in turn, and return the text of the first that answers."""
+    """Try the target's lighthouses in turn, and return the text of the first that answers.
+
+    Raises LighthouseUnreachable if none answers, or for status 503. An answer with any other error
+    status raises as `ask` describes.
+    """
+    # This says for each address that was tried why it has failed.
     reasons = []
     for url in target.urls:
         try:
+            # Connecting gets a short timeout while other addresses are left to try. The request
+            # itself always gets the full timeout.
             is_last = url == target.urls[-1]
             connection = connect(
                 target, url, target.connect_timeout_s if is_last else TRY_NEXT_AFTER_S
@@ -191,7 +202,8 @@ def _request_in_turn(target: LinkTarget, method: str, path: str, scope: str) -> 
                 text = response.read().decode(errors="replace").strip()
                 if response.getheader(NOBODY_LEADS) is None:
                     break
-                # That node may be cut off from the job's other nodes, so try the next address.
+                # An agent has answered that it knows no lighthouse. It may only be cut off from the
+                # job's other nodes, so try the next address.
                 reasons.append(text)
             finally:
                 connection.close()
@@ -330,7 +342,11 @@ class Subscription:
             self._deliver(None)
 
     def _deliver(self, event: JobEvent | None) -> None:
-        """Wait for room in the queue, and put the event in. After `close` only None gets in."""
+        """Wait for room in the queue, and put the event in.
+
+        After `close`, an event is dropped. The end marker None is always put in, so that a consumer
+        that waits in `next` wakes up.
+        """
         while not self._closed.is_set() or event is None:
             with contextlib.suppress(queue.Full):
                 self._queue.put(event, timeout=POLL_INTERVAL_S)
@@ -345,7 +361,7 @@ class Subscription:
         while not self._closed.is_set():
             try:
                 for event in self._read_stream(cursor):
-                    # Once an event has arrived, the subscription never gives up.
+                    # Once an event has arrived, the subscription reconnects without a time limit.
                     give_up_at = None
                     backoff_s = RETRY_FIRST_S
                     last_reason = ""

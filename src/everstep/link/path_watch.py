@@ -19,8 +19,8 @@ from everstep.core.types import QuorumId
 POLL_INTERVAL_S = 0.5
 # The minimum timeout of a probe. The kernel retransmits a SYN after 1 s and after 3 s.
 PROBE_TIMEOUT_MIN_S = 3.5
-# With more ranks than this, only the peers whose rank differs from ours by a power of two are
-# probed. That includes this rank's two neighbours in a ring allreduce.
+# With more groups than this, only the peers whose rank is 1, 2, 4, 8 and so on away from ours are
+# probed, in both directions around the ring. That includes our two neighbours in a ring allreduce.
 PROBES_MAX = 64
 # A connection attempt that fails with one of these errors has got no answer from the host.
 NO_ANSWER_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
@@ -38,7 +38,7 @@ class LongWait:
     probe_after_s: float
     # The rank of this group in the quorum. In this file, each rank is a whole replica group.
     rank: int
-    # The host and port of each peer, by rank.
+    # The host and port of each group's store, by rank. This includes our own group.
     addresses: tuple[tuple[str, int], ...]
 
 
@@ -47,8 +47,8 @@ class PathWatch:
 
     It runs on the event loop of the connection to the lighthouse (client.py), until that loop ends.
 
-    `waits` returns the collective that this process waits in, if any. `report` gets the ranks
-    whose hosts do not answer.
+    `waits` returns the collective that this process waits in, if any. `report` gets the quorum's
+    id, and an error text for each rank whose host does not answer.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class PathWatch:
                 continue
             last_probed_wait = wait
             silent = await _silent_ranks(wait)
-            # The probe took time, and the wait may have ended meanwhile.
+            # The probes took time. Report only if this process is waiting now, in the same quorum.
             wait_now = self._current_wait()
             if silent and wait_now is not None and wait_now.quorum_id == wait.quorum_id:
                 took = f"after {wait_now.waited_s:.1f} s in a collective"
@@ -111,7 +111,8 @@ async def _probe(host: str, port: int) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:
-        # A host name is not probed, since looking it up would block this thread.
+        # A host name is not probed, since looking it up would block this thread. It counts as
+        # answering, so that it is never reported.
         return True
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as sock:

@@ -47,7 +47,8 @@ def _for_openssl(path: str | Path) -> Iterator[str]:
     A file may need the copy because PowerShell's `>` writes UTF-16, for example.
     """
     content = b""
-    # A pipe can be read only once, and is left to OpenSSL.
+    # A pipe can be read only once, so we do not read it. `content` then stays empty, which leads to
+    # no conversion below, and OpenSSL gets the given path.
     if os.path.isfile(path):
         with open(path, "rb") as file:
             content = file.read(FILE_BYTES_MAX)
@@ -57,7 +58,8 @@ def _for_openssl(path: str | Path) -> Iterator[str]:
         lines = []
     plain = "\n".join(line.strip() for line in lines if line.strip()).encode()
     needs_conversion = bool(plain) and plain != content.strip()
-    # The format of such a key requires an empty line, which the conversion would remove.
+    # An encrypted key in the old PEM format has header lines, and needs an empty line after them.
+    # The conversion would remove that line, so such a file is left as it is.
     is_old_style_encrypted_key = b"Proc-Type:" in plain
     if not needs_conversion or is_old_style_encrypted_key:
         yield str(path)

@@ -6,6 +6,9 @@ One event loop owns the server. Frames are written straight into each connection
 write buffer is the send queue. If a client reads so slowly that the buffer passes SEND_BYTES_MAX,
 it is disconnected, so it never delays other clients. A message for many links is encoded once,
 including its WebSocket header.
+
+A link can end in two ways here. To *close* it is to send a close frame after the queued frames,
+and to give the client CLOSE_GRACE_S to read them. To *cut* it is to abort its socket at once.
 """
 
 import asyncio
@@ -31,8 +34,9 @@ SEND_BYTES_MAX = 1 << 20
 # client answers at once.
 HANDSHAKES_MAX = 1024
 LINKS_MAX = 20_000
-# A link is dropped if its first message does not arrive within this time. The limit is generous,
-# since a member sends Hello when its first step begins, and may have data to load before.
+# A link is closed if no frame, not even a ping, arrives within this time after the handshake. The
+# limit is generous, since a member sends Hello only when its first step begins, and may have data
+# to load before.
 FIRST_MESSAGE_TIMEOUT_S = 900.0
 # After a link is closed, the client has this long to read the last frames. Then the socket is cut.
 CLOSE_GRACE_S = 0.5
@@ -72,7 +76,8 @@ class LinkServer:
     - `listener` gets the events of the links of replica groups (members).
     - `nodes` gets the events of the links of agents (the nodes' `everstep run`).
     - `on_authenticated` is called with the HTTP request of each client that is accepted.
-    - `is_leading` returns False when another lighthouse may lead, and then nothing more is sent.
+    - `is_leading` returns False when another lighthouse may have taken over from this one. `send`
+      then drops every message, and new clients are refused.
     - `doors` returns the addresses that forward to this lighthouse under failover. Clients get them
       in the handshake.
     """
@@ -162,8 +167,9 @@ class LinkServer:
             elif outcome is not None:
                 self._on_authenticated(request)
                 await self._serve(link, websocket, outcome)
-            # Read until the other side closes. Closing a socket that has unread data would reset
-            # the connection, and our last frames would be lost.
+            # If we have closed the link (`why_closed` is set), discard what the client still sends,
+            # until it closes too. Closing a socket that has unread data would reset the connection,
+            # and our last frames would be lost.
             while link.why_closed and (await websocket.receive()).type in _STILL_OPEN_TYPES:
                 pass
         finally:
@@ -175,6 +181,7 @@ class LinkServer:
         """Queue a message on each of these links that is still open."""
         if not self._is_leading():
             return
+        # The message is encoded when the first open link is found, and then reused for the others.
         frame: bytes | None = None
         for number in links:
             link = self._links.get(number)
@@ -215,6 +222,7 @@ class LinkServer:
         except asyncio.TimeoutError:
             return Refused(RefusalCode.BUSY, f"not authenticated within {self._handshake_s:g} s")
         except RemoteProtocolError as error:
+            # The Answer does not decode. The likeliest cause is a client of another release.
             return Refused(
                 RefusalCode.BAD_VERSION,
                 f"{error}: is this a client of the same release of everstep?",
@@ -345,6 +353,7 @@ class _Link:
         self.number = number
         self.transport = transport
         self.address = address
+        # The reason, once this side has closed the link or found its reader too slow. Else "".
         self.why_closed = ""
         # Once the link is authenticated, its role decides on the listener and the decoder.
         self.listener: Any = None
@@ -355,7 +364,10 @@ class _Link:
         self.fd = set_tcp_options(transport.get_extra_info("socket"))
 
     def write(self, frame: bytes) -> bool:
-        """Queue a frame. Return False if the link must be cut because its reader is too slow."""
+        """Queue a frame. Return False if the link must be cut because its reader is too slow.
+
+        If the link is ending already, the frame is dropped and the result is True.
+        """
         if self.why_closed or self.transport.is_closing():
             return True
         unsent_bytes = self.transport.get_write_buffer_size()
