@@ -66,6 +66,8 @@ def _as_groups(
         min_healthy=0,
         local_world_size=ranks,
     )
+    # A world defaults to ANY_FAILED and to no restarts. Automatic groups default to restarting only
+    # the failed group, as long as the job makes progress. So look at what the user really gave.
     given_policies = (options.restart_policy, options.ft_restart_policy)
     restarts_all = RestartPolicyName.ANY_FAILED.value in given_policies
     return dataclasses.replace(
@@ -82,7 +84,7 @@ def _as_groups(
 
 def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
     """Return the client that asks the lighthouse for this node's seat. It is not started yet."""
-    # The node asks for the seat of its SLURM_PROCID or GROUP_RANK, if it has one.
+    # A node whose rank is fixed, as by `--node-rank` or SLURM_PROCID, asks for that seat.
     preferred = world.node.infrastructure_rank
     if preferred is None and world.meeting.hosts_lighthouse:
         preferred = 0
@@ -92,7 +94,11 @@ def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
 
 @contextlib.contextmanager
 def leaving_on_signals(world: JobSettings) -> Iterator[None]:
-    """Exit at once on any shutdown signal during the block. Use this only while no workers run."""
+    """Exit at once, with the code DRAINED, if a shutdown signal arrives during the block.
+
+    This is for the agent's waits before any worker runs. It would give workers no time to save.
+    """
+    # Only the main thread can install signal handlers.
     if threading.current_thread() is not threading.main_thread():
         yield
         return

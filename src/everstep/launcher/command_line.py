@@ -32,8 +32,13 @@ WHERE_TO_READ_ON = f"{HELP_ALL} explains every option, and `everstep help run` p
 
 
 def parse(arguments: Sequence[str], prog: str) -> dict[str, str | tuple[str, ...]]:
-    """Return the text of each given option, by its name. A malformed command line exits with 2."""
+    """Return the text of each given option, by its name. A switch that is given has the text "1".
+
+    If the command line is malformed, the process exits with 2.
+    """
     found = vars(make_parser(prog, shows_all=HELP_ALL in arguments).parse_args(arguments))
+    # The script's arguments count as given only if the script is. Otherwise their empty list would
+    # override the arguments in a config file.
     script_arguments = tuple(found.pop(SCRIPT_ARGS, ()))
     if SCRIPT in found:
         found[SCRIPT_ARGS] = script_arguments
@@ -84,7 +89,7 @@ class _Parser(argparse.ArgumentParser):
         return "\n\n".join(parts) + "\n"
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:
-        """Expand an abbreviated option.
+        """Return the option that an abbreviation stands for. This overrides a method of argparse.
 
         torchrun's options take precedence, so an abbreviation that works there also works here.
         """
@@ -96,8 +101,8 @@ class _Parser(argparse.ArgumentParser):
             if name in BY_NAME and BY_NAME[name].tool == "torchrun"
         ]
         candidates = torchrun_matches or list(matches.values())
-        # An ambiguous abbreviation counts as unknown. Otherwise argparse would reject it even if it
-        # is one of the script's own arguments.
+        # argparse also looks at the words behind SCRIPT. In `train.py --log 10` it would reject the
+        # script's `--log` as ambiguous. So an ambiguous abbreviation matches nothing here.
         return candidates if len(candidates) == 1 else []
 
     def error(self, message: str) -> NoReturn:
@@ -126,7 +131,10 @@ def completion(shell: str) -> str:
 
 
 def explanation(key: str) -> str:
-    """Return the help for one option, or one key of `fault_tolerance`. Raises ConfigError."""
+    """Return the help for one option. Raises ConfigError if there is no such option.
+
+    `key` may lack the prefix `ft_`, as the keys in a file's section `fault_tolerance` do.
+    """
     known = {option.name: option for option in (*OPTIONS, *FORMER_OPTIONS)}
     name = spelling.key(key.removeprefix("--"))
     if name not in known and f"ft_{name}" in known:

@@ -1,8 +1,9 @@
 """Notices the death of a worker as early as possible, and clears away what it leaves behind.
 
-wait(2) returns only when the kernel has freed the process's memory, which takes 0.05 to 0.25 s for
-each GB. So each worker has a thread that polls /proc every 10 ms to see whether the process is
-exiting. That thread then kills the rest of the worker's process group, and reaps the worker.
+The sooner a death is reported, the sooner the job goes on without that worker. But wait(2) returns
+only when the kernel has freed the process's memory, which takes 0.05 to 0.25 s for each GB. So each
+worker has a thread that polls /proc every 10 ms to see whether the process is exiting. That thread
+then reports the death, kills the rest of the worker's process group, and reaps the worker.
 
 In this file, a "group" is a Unix process group or a cgroup, never a replica group.
 """
@@ -133,7 +134,8 @@ class WatchedProcess:
     def _wait_for_exit(
         self, on_death: Callable[[float], None], on_exit: Callable[[ExitStatus], None]
     ) -> None:
-        # The first test is cheap, and covers only the main thread. The second covers all threads.
+        # A process lives on if only its main thread exits, so `is_dying` looks at all threads. The
+        # first test reads only the main thread's file, which keeps the usual poll cheap.
         while not (_is_exiting(f"/proc/{self.pid}/stat") and is_dying(self.pid)):
             time.sleep(EXIT_POLL_S)
         on_death(time.monotonic())
@@ -210,9 +212,11 @@ def _kill_leftovers(leader: int) -> int:
 
 
 def _kill_until_group_is_empty(leader: int) -> None:
-    """Kill what is left of a reaped worker's process group, and reap any orphans we inherited."""
+    """Kill what is left of a reaped worker's process group, and wait until all of it is gone."""
     began_at = time.monotonic()
     while time.monotonic() < began_at + GROUP_END_TIMEOUT_S:
+        # If the agent is a container's process 1, the worker's orphans become the agent's children.
+        # They stay in the group as zombies until they are reaped here.
         with contextlib.suppress(ChildProcessError):
             while os.waitid(os.P_PGID, leader, os.WEXITED | os.WNOHANG) is not None:
                 pass

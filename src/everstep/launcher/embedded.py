@@ -42,14 +42,15 @@ log = logging.getLogger("everstep.launcher")
 
 
 def with_token(settings: JobSettings) -> JobSettings:
-    """Return the settings, with this user's own token as the default for a local lighthouse.
+    """Return the settings with a default token, if none is given and the lighthouse is local.
 
-    The default applies if no token is given, and one of this user's agents hosts the lighthouse on
-    this machine. With that token, a group that is started by hand can join the user's job here.
-    Raises ConfigError.
+    A lighthouse is *local* if one of this user's agents runs it on this machine, on loopback.
+    Without a token, any user of the machine could end the job. The default token is in a file that
+    only this user can read (link/local_lighthouses.py). So a group that the user starts by hand
+    finds the token too, and can join the job. Raises ConfigError.
     """
     meeting = settings.meeting
-    # If another node's agent hosts the lighthouse, `lighthouse_port` is set here too.
+    # The lighthouse is in this agent or, if only `lighthouse_port` is set, in another agent.
     is_in_an_agent = meeting.hosts_lighthouse or meeting.lighthouse_port != 0
     if is_in_an_agent:
         is_local = is_loopback(meeting.lighthouse_bind)
@@ -75,7 +76,8 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
         try:
             lighthouse = stack.enter_context(Lighthouse.in_thread(lighthouse_settings(settings)))
         except CannotListen as error:
-            # With `hosts_only_if_free`, this node connects to the process that has the port.
+            # With `hosts_only_if_free` this is no error. This node then assumes that the process
+            # which has the port is the lighthouse, and connects to it.
             if not meeting.hosts_only_if_free or meeting.lighthouse is None:
                 raise ConfigError(
                     f"{error.problem}: give another --master-port or --rdzv-endpoint"
@@ -115,6 +117,7 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
     meeting = settings.meeting
     is_private = is_loopback(meeting.lighthouse_bind)
     with contextlib.ExitStack() as stack:
+        # Two kinds of address are registered: a lighthouse on loopback, and this agent's door.
         if settings.token is not None and (is_private or meeting.failover is not Failover.OFF):
             local = LocalLighthouse(
                 url=url,
@@ -183,9 +186,13 @@ def _wait_for_disconnects(lighthouse: Hosted, timeout_s: float) -> bool:
 def url_for_workers(url: str, hosted: Hosted, local_addr: str | None) -> str:
     """Return the URL by which this node's workers reach the lighthouse that is in its agent.
 
-    Workers listen on the local address from which they reach the lighthouse. On Debian and Ubuntu a
-    machine's own name resolves to a loopback address, where no other node could reach the workers.
-    So the URL uses `--local-addr`, or else the address to which other nodes have connected.
+    A worker listens on the local address from which it reaches the lighthouse. Suppose that `url`
+    is http://node0:29400, and that this machine is node0. Debian and Ubuntu resolve a machine's own
+    name to 127.0.1.1, so the workers would listen on loopback, where no other node reaches them.
+
+    So the name is replaced with `--local-addr`, or else with an address of this machine to which
+    other nodes have connected. `url` is returned unchanged if neither is known, or if its host is
+    written as a loopback address.
     """
     external_hosts = (host for host in hosted.own_hosts if host and not is_loopback(host))
     host = local_addr or next(external_hosts, None)
@@ -196,9 +203,11 @@ def url_for_workers(url: str, hosted: Hosted, local_addr: str | None) -> str:
 
 
 def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str:
-    """Do as `url_for_workers`, for groups that start without a rendezvous with other nodes.
+    """Return the lighthouse's URL for workers whose groups are given by number or by name.
 
-    If this machine knows its name only as loopback, first wait for another node to connect.
+    `url_for_workers` learns this machine's address from the connections of other nodes. But these
+    groups may start before any other node has connected. So if the host in `url` resolves to
+    loopback here, and no better address is known yet, this waits for the first such connection.
     """
     host = urlsplit(url).hostname or ""
     if is_loopback(host) or not _resolves_to_loopback(host):

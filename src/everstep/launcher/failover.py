@@ -3,11 +3,16 @@
 The lighthouse is the server that coordinates a job. Without failover, the command line says where
 it is (embedded.py). With failover, another agent (a node's `everstep run`) takes it over when its
 node is lost. Each agent then joins the job's *council*, which elects the agent that runs the
-lighthouse. Workers connect to a port of their own agent, which leads to the current lighthouse.
+lighthouse. Workers connect to their own agent's door, which leads to the current lighthouse.
 
-A *plain world* is a job without replica groups, as under torchrun. It gets failover only if it is
-restarted as replica groups. Until then only the agent at `--rdzv-endpoint` is in the council. The
-other agents just ask where the lighthouse is, and connect to it directly.
+An *endpoint* is an address in `--rdzv-endpoint`. Agents look for the council there, and an agent
+that listens at an endpoint creates the council if there is none.
+
+A *plain world* is a job without replica groups, as under torchrun. It needs no failover at first,
+but its script may ask to be restarted as replica groups. If those would get failover
+(`Failover.IF_REGROUPED`), the agent at the endpoint creates a council, and stays its only agent for
+now. The other agents ask the council where the lighthouse is, and connect to it directly. They join
+the council in `Access.regroup`.
 """
 
 import contextlib
@@ -34,8 +39,8 @@ from everstep.link.known_nodes import KnownNodes
 from everstep.settings.config import is_loopback
 from everstep.settings.host_lists import scheduled_hosts
 
-# With several endpoints, the agent at the n-th one (from 0) waits n times this long before it
-# creates a new council.
+# The agents at several endpoints must not each create a council. So the one at the first endpoint
+# may do so at once, the second after this delay, the third after twice the delay, and so on.
 NEW_COUNCIL_DELAY_S = 10.0
 POLL_S = 0.02
 RESOLVE_RETRY_S = 0.5
@@ -53,11 +58,13 @@ class Access:
         self.url = ""
         # The lighthouse that runs in this agent, or may do so after a failover. Otherwise None.
         self.hosted: embedded.Hosted | None = None
-        # True if this agent listens at the job's endpoint, such as `--rdzv-endpoint`.
+        # True if this agent listens at an endpoint or, without failover, runs the lighthouse.
         self.is_at_endpoint = False
-        # The caller sets this when the training is complete, so that running the same command again
-        # begins a new job.
+        # The caller sets this when the training is complete. This machine then remembers the
+        # council as finished. If the same command is run again while other agents are still
+        # exiting, it begins a new job instead of joining them.
         self.is_complete = False
+        # This is None unless this agent is in the council.
         self._news: CouncilNews | None = None
         # If this agent has found the council without joining it, this is the council's address.
         self._council_address = ""
@@ -79,7 +86,8 @@ class Access:
         store_host, _ = store
         if is_this_host(store_host):
             return meeting
-        # This node has replaced node 0. The old node's name must not become the MASTER_ADDR.
+        # This node has rank 0, but the store's address names another machine: the node 0 that this
+        # one has replaced. That dead machine must not become the workers' MASTER_ADDR.
         return dataclasses.replace(meeting, store=None)
 
     def open(self) -> None:
@@ -96,6 +104,7 @@ class Access:
     def regroup(self) -> None:
         """Switch failover on, if the job allows it, when a plain world restarts as groups."""
         if self._news is not None:
+            # This agent is in the council already, and only begins to log and store its changes.
             self._news.is_quiet = False
         elif self._council_address:
             self._join(has_failover=True)
@@ -103,8 +112,8 @@ class Access:
     def _join(self, *, has_failover: bool) -> None:
         """Find the council, wait for its leader, and set `url`.
 
-        Without failover, the agent stays in the council only if it listens at one of the job's
-        endpoints.
+        `has_failover` is False for a plain world. An agent that listens at no endpoint then runs
+        its FailoverNode only to find the lighthouse, and stops it again on return.
         """
         settings = self._settings
         with contextlib.ExitStack() as stack:
@@ -123,6 +132,7 @@ class Access:
                 stack.enter_context(node.running())
                 news = self._watch(stack, node, config, is_quiet=not has_failover)
                 standing = _wait_for_leader(node, settings)
+            # The leader is None only if what answers at an endpoint has no failover.
             if standing.leader is None or not stays_in_council:
                 self._connect_directly(standing)
                 return
@@ -155,7 +165,7 @@ class Access:
             if time.monotonic() >= deadline:
                 raise _unreachable(settings, why)
             if time.monotonic() >= warn_at:
-                # Warn only once: at the deadline, the error above is raised first.
+                # Warn only once. The loop ends at `deadline`, so this next warning never comes.
                 warn_at = deadline
                 _warn_of_waiting(settings, why, deadline)
             time.sleep(RESOLVE_RETRY_S)
@@ -198,7 +208,8 @@ class Access:
     def _connect_directly(self, standing: Standing) -> None:
         """Connect straight to the lighthouse, without joining the council.
 
-        This is done if that lighthouse has no failover, or if this node belongs to a plain world.
+        If `standing` has no leader, a lighthouse without failover is expected at an endpoint.
+        Otherwise this node belongs to a plain world, and may join the council later (`regroup`).
         """
         endpoints = self._settings.meeting.endpoints
         if standing.leader is None:
@@ -207,6 +218,8 @@ class Access:
             if self._settings.meeting.failover is Failover.ON:
                 log.info("no failover: at %s, %s", address, standing.reasons[address])
         else:
+            # Keep the address that the user gave if the job answers there and has a single voter.
+            # In any other case, use the address of the leader.
             first_endpoint = endpoints[0]
             # `standing.reasons` has an entry for each address at which the job was not found.
             is_job_there = first_endpoint not in standing.reasons
@@ -253,6 +266,8 @@ def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
     endpoints = settings.meeting.endpoints
     has_warned = False
     while (standing := node.standing()).leader is None:
+        # An endpoint is *foreign* if what answers there is no failover agent of this job, but, for
+        # example, an `everstep lighthouse`. Settle for that only if no council is found anywhere.
         is_foreign = any(endpoint in standing.foreign for endpoint in endpoints)
         if is_foreign and standing.has_searched and not standing.council:
             break

@@ -40,6 +40,7 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
         if settings.options.failover and meeting.lighthouse is not None:
             log.info("failover is off, since this job has a lighthouse of its own")
         return
+    # With failover the answer depends on the current voters, so CouncilNews logs it.
     if meeting.is_alone or meeting.failover is not Failover.OFF:
         return
     remedy = "give --failover on three or more nodes"
@@ -60,8 +61,10 @@ class CouncilNews:
     def __init__(self, node: FailoverNode, target: LinkTarget, known: KnownNodes) -> None:
         self._node = node
         self._target = target
+        # The job's entry in link/known_nodes.py. It is written again whenever the voters change.
         self._known = known
-        # True while the job has no replica groups, and so has no failover to report.
+        # True while the job has no replica groups, and so no failover. Nothing is logged then, and
+        # no voters are stored.
         self.is_quiet = False
         self._leader: Peer | None = None
         self._voters: tuple[Peer, ...] = ()
@@ -89,7 +92,8 @@ class CouncilNews:
     def forget_job(self, *, finished_with: str) -> None:
         """Drop the stored voters, since the job has ended. Call this after the `watching` block.
 
-        `finished_with` is the council's id if the training is complete, and otherwise "".
+        `finished_with` is the council's id if the training is complete, and otherwise "". The next
+        agent on this machine does not join the council with that id.
         """
         self._store(msgspec.structs.replace(self._known, voters=(), finished_with=finished_with))
 

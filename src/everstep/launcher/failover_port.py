@@ -1,8 +1,11 @@
 """Works out where an agent listens under failover, and by which address the others reach it.
 
-Normally every agent (a node's `everstep run` process) listens on the port of `--rdzv-endpoint`. An
-agent takes a free port instead if another program has that port, or if the agent runs on the
-endpoint's machine but does not serve the endpoint.
+Every agent (a node's `everstep run` process) listens on a port, its door. Suppose that the job has
+`--rdzv-endpoint node0:29400`. Then there are three cases:
+
+- An agent on node0 takes port 29400, and so *serves* the endpoint. The others look for it there.
+- An agent on another machine takes port 29400 too, or any free port if that one is in use.
+- A further agent on node0 takes any free port, and leaves 29400 to the one that serves it.
 """
 
 import dataclasses
@@ -62,10 +65,10 @@ def open_port(settings: JobSettings) -> Port:
 
 
 def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str | None:
-    """Return this agent's host:port, or None if it knows no host yet that `others` can reach.
+    """Return the host:port at which other agents reach this one, or None if it is not known yet.
 
-    The host is the local address from which this machine reaches the others. Workers choose their
-    address in the same way.
+    `others` are addresses at which other agents may be. This agent's host is the local address from
+    which this machine would reach them. Workers choose their address in the same way.
     """
     bound = str(port.listener.getsockname()[0])
     if is_loopback(bound):
@@ -78,7 +81,8 @@ def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str
     if host is not None:
         return joined((host, port.number))
     # No route was found, or only over loopback: on Debian and Ubuntu a machine resolves its own
-    # name to a loopback address. Other machines resolve it correctly, so use the name itself.
+    # name to a loopback address. Other machines resolve it correctly. So if an endpoint names this
+    # machine, use that name.
     if port.endpoint:
         return joined((_host_of(port.endpoint), port.number))
     for endpoint in settings.meeting.endpoints:

@@ -84,9 +84,10 @@ class GroupRendezvous(NodeClient):
         self.group = group
         self._agent = agent
         self._on_event = on_event
-        # Each request for a round is the agent's restart count. None ends the thread.
+        # `join_next` asks the thread for a round by putting the agent's count of restarts in here.
+        # None ends the thread.
         self._round_requests: queue.SimpleQueue[int | None] = queue.SimpleQueue()
-        # The round's state when it was last reported. The agent is sent only what is new.
+        # What `_state_as_events` returned when `_watch` last looked.
         self._reported_events: list[RestartEvent] = []
         self._is_leaving = False
         self._thread = threading.Thread(
@@ -154,7 +155,10 @@ class GroupRendezvous(NodeClient):
         self.shutdown()
 
     def _open_store(self) -> str:
-        """Open the workers' TCPStore, or reserve a port for it. Return its HOST:PORT."""
+        """Open the workers' TCPStore, or reserve a port for it. Return its HOST:PORT.
+
+        `next_round` calls this only on the node that is to host the round's store.
+        """
         settings = self._agent.settings
         host, port = settings.meeting.store or (self._address(), 0)
         # Either the agent hosts the store, or the workers' rank 0 opens it on the reserved port.
@@ -173,9 +177,9 @@ class GroupRendezvous(NodeClient):
         link_address = self.link_address
         if link_address and not is_loopback(link_address):
             return link_address
-        # The link's local address is loopback if the lighthouse runs on this host. On Debian and
-        # Ubuntu the host's name also resolves to loopback, so workers would listen only there.
-        # Prefer an address at which other nodes have reached this agent.
+        # The link runs over loopback, as when the lighthouse is on this host. The host's name is
+        # only the last resort: Debian and Ubuntu resolve it to loopback too, so workers would
+        # listen only there. Prefer an address at which other nodes have reached this agent.
         external_hosts = (
             host for host in settings.meeting.reached_at() if host and not is_loopback(host)
         )
@@ -199,7 +203,11 @@ class GroupRendezvous(NodeClient):
             self._on_event(event)
 
     def _watch(self) -> None:
-        """Send the agent this round's changes, until the round ends or the agent wants the next."""
+        """Send the agent this round's changes, until the round ends or the agent wants the next.
+
+        At each change, the round's whole state is described as a list of events. The agent is sent
+        those that were not in the previous list.
+        """
         # The node has just joined the round, so the agent need not be told that the link is open.
         self._reported_events = [LinkChanged(self.group, is_open=True)]
         while not isinstance(self._reported_events[-1], RoundOver):

@@ -36,8 +36,10 @@ class NodeHealth:
 
     All groups of a node share one NodeHealth, and any thread may use it.
 
-    Only the node's first join waits for the quick checks. Later they run on a background thread. If
-    this is the job's only node, no join waits for them, since no other machine could replace it.
+    A check has two parts. `verdict` always waits for the user's command. It waits for the quick
+    checks only the first time. After a failure they run on a background thread, and a fault that
+    they find goes to `on_fault`, not into the verdict. If this is the job's only node, they run in
+    the background the first time too, since no other machine could replace this one.
 
     Two kinds of fault do not exclude the node. They are logged if the first check finds them:
 
@@ -71,20 +73,26 @@ class NodeHealth:
         self._pause_s = pause_s
         self._is_alone = is_alone
         self._failures_max = failures_max
+        # The times of the last `failures_max` failures, on the monotonic clock.
         self._failure_times: deque[float] = deque(maxlen=max(1, failures_max))
         self._last_failure = ""
         self._lock = threading.Lock()
         self._must_check = command != OFF
         # Only one thread at a time makes the quick checks in the background.
         self._background_lock = threading.Lock()
-        # True from the start of a background thread until that thread begins the quick checks.
+        # True while a background thread has been started, but has not begun the quick checks yet.
+        # Its checks will cover any further failure too, so no second thread is started meanwhile.
         self._is_background_check_pending = False
-        # Clock and GPU faults of the first check, which are only logged. None before that check.
+        # The clock and GPU faults that the first quick checks have found. They are only logged.
+        # This is None until those checks have run.
         self._tolerated: set[Finding] | None = None
         self._verdict = ""
 
     def worker_failed(self, why: str) -> None:
-        """Count a failure of a worker on this node. Call it only if the failure began here."""
+        """Count a worker's failure, and have the next `verdict` check this node again.
+
+        Call this only for a failure that began on this node.
+        """
         with self._lock:
             self._failure_times.append(time.monotonic())
             self._last_failure = why
@@ -151,6 +159,8 @@ class NodeHealth:
             }
             for finding in self._tolerated:
                 log.warning("%s: %s; %s", finding.what, finding.detail, finding.remedy)
+        # A finding includes its text. So if a tolerated GPU's count of errors rises, the finding no
+        # longer equals the tolerated one, and counts.
         counted = fatal - self._tolerated
         # A clock's fault never counts, even if it appears or changes after the first check.
         return {finding for finding in counted if finding.subject is not Subject.CLOCK}

@@ -10,7 +10,8 @@ from everstep.core.status.node_news import Launched
 from everstep.launcher.option_table import OPTIONS
 from everstep.launcher.settings import JobSettings
 
-# These options say where a node meets the others, and which groups it runs.
+# These options say where a node meets the others, and which groups it runs. The command that starts
+# only one of the node's groups does not copy them (`_for_one_group`).
 _PLACEMENT_OPTIONS = (
     "lighthouse",
     "token_file",
@@ -37,6 +38,8 @@ _STARTED_AT = time.time()
 
 def launched(settings: JobSettings, group: str) -> Launched:
     """Describe how this node runs the group. `group` is "" for a job without replica groups."""
+    # The node's own command would start all of its groups again. If it has several, each needs a
+    # command of its own.
     if len(settings.replica_groups) > 1:
         words = _for_one_group(settings, group)
     else:
@@ -61,7 +64,11 @@ def script_line(settings: JobSettings) -> str:
 
 
 def _for_one_group(settings: JobSettings, group: str) -> Advice:
-    """Return the beginning of a command that starts only this one of the node's groups."""
+    """Return a command, up to the script, that starts only this one of the node's groups.
+
+    The command comes in two pieces. The code that shows it inserts options such as `--lighthouse`
+    between them, since only that code knows their values (core/status/advice.py).
+    """
     placement = option_words(
         rdzv_id=settings.job_id,
         replica_group_id=group,
@@ -76,7 +83,6 @@ def _for_one_group(settings: JobSettings, group: str) -> Advice:
     if settings.devices:
         group_devices = settings.devices[settings.replica_groups.index(group)]
         devices = f"CUDA_VISIBLE_DEVICES={shell_command(','.join(group_devices))} "
-    # The code that shows the command inserts options such as `--lighthouse` between these strings.
     before = f"{devices}everstep run "
     after = f" {placement} {other_options}".rstrip()
     return before, after
@@ -85,7 +91,9 @@ def _for_one_group(settings: JobSettings, group: str) -> Advice:
 def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]:
     """Return the given options as command-line words, even those from variables and files.
 
-    Secret options and the options named in `without` are left out.
+    Secret options and the options named in `without` are left out. So are values that are lists or
+    tables, which only a file can give. They still apply if the words name that file, but are lost
+    if its option, such as `config`, is in `without`.
     """
     words = []
     for option in OPTIONS:
@@ -95,9 +103,8 @@ def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]
         if option.is_switch:
             if getattr(settings.options, option.name):
                 words.append(option.flag)
-        # Lists and tables are skipped. They can only come from a file. The command names that file
-        # too, unless its option is in `without`.
         elif isinstance(written, str) and written.startswith("-"):
+            # As a word of its own, this value would be taken for an option.
             words.append(f"{option.flag}={written}")
         elif isinstance(written, str):
             words += [option.flag, written]

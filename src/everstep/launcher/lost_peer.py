@@ -17,7 +17,7 @@ _GLOO_PEER_LOST = re.compile(
 
 def line_for_lost_peer(error: BaseException) -> str:
     """Return the line to print in place of the traceback, or "" for any other exception."""
-    # A script that has not imported everstep.errors cannot have raised GroupFailed.
+    # There is no need to import everstep.errors: if it is not loaded, nothing raised GroupFailed.
     group_failed = getattr(sys.modules.get("everstep.errors"), "GroupFailed", None)
     if group_failed is not None and isinstance(error, group_failed):
         return f"everstep: this rank ends: {error}\n"

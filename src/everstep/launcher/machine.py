@@ -79,10 +79,11 @@ def torch_accelerator() -> str:
     try:
         built_for = importlib.metadata.version("torch").partition("+")[2]
     except importlib.metadata.PackageNotFoundError:
-        # The workers may run in another interpreter, which does have torch.
+        # The workers may run in another interpreter, which does have torch. Assume the usual build.
         return "cuda"
     if built_for == "cpu":
         return "cpu"
+    # A version without a "+" is that of PyPI's build, which is taken to be for CUDA.
     return "hip" if built_for.startswith("rocm") else "cuda"
 
 

@@ -25,7 +25,8 @@ from everstep.settings.config import is_ipv6, is_loopback, lighthouse_url
 from everstep.settings.spelling import FLAG, unquoted
 
 # With the static backend the given port belongs to the workers' store, as under torchrun. The
-# lighthouse listens on that port minus PORT_DISTANCE, or plus if the port is a low one.
+# lighthouse listens PORT_DISTANCE below it: on 19500 for 29500. If the given port is at most
+# LOW_PORT_MAX, the lighthouse listens above it instead: on 22345 for 12345.
 PORT_DISTANCE = 10_000
 LOW_PORT_MAX = 20_000
 DEFAULT_PORTS = {"static": 29500, "c10d": 29400, "everstep": 29520}
@@ -50,20 +51,24 @@ class Meeting:
     lighthouse: str | None = None
     # Whether this node runs a lighthouse in its agent, at `lighthouse_bind` and `lighthouse_port`.
     hosts_lighthouse: bool = False
-    # If this is set and another process has that port, this node connects to `lighthouse` instead.
+    # This is set if the node is the host only because the address names its machine. Several agents
+    # there may each conclude that. One that finds the port taken then connects to `lighthouse`.
     hosts_only_if_free: bool = False
+    # Where a lighthouse in an agent listens. All nodes have these values, not only its host. The
+    # port is 0 if a lone node takes any free port, or if the lighthouse runs outside of the agents.
     lighthouse_bind: str = "127.0.0.1"
-    lighthouse_port: int = 0  # 0 takes any free port
+    lighthouse_port: int = 0
     # The address of the workers' TCPStore. With None, each rendezvous round takes a new free port.
     store: tuple[str, int] | None = None
     # No other node can ever join.
     is_alone: bool = False
     # Each HOST:PORT that the command line gives for a lighthouse that runs in an agent.
     endpoints: tuple[str, ...] = ()
-    # The `endpoints` on which this agent may listen.
+    # Those of the `endpoints` on which this agent may listen. The others belong to other nodes.
     own_endpoints: tuple[str, ...] = ()
     failover: Failover = Failover.OFF
-    # This returns the addresses of this machine at which other nodes have reached its agent.
+    # This returns the addresses of this machine at which other nodes have reached its agent so far.
+    # It returns [] until `Access.meeting` (failover.py) replaces it.
     reached_at: Callable[[], list[str]] = field(default=list, compare=False, repr=False)
 
 
@@ -114,6 +119,8 @@ def _have_equal_precedence(options: ParsedOptions) -> bool:
 
 
 def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failover:
+    """Return what the options say about failover, or else the default for this kind of job."""
+    # If both options are on, the one on the command line wins.
     if options.failover and (not options.no_failover or options.is_on_command_line("failover")):
         return Failover.ON
     # `--failover` may also have been given with a false value, as in EVERSTEP_FAILOVER=0.
@@ -133,7 +140,10 @@ def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failove
 
 
 def _endpoints(options: ParsedOptions) -> list[str]:
-    """Return `--rdzv-endpoint`, or each HOST:PORT of it if it names several nodes."""
+    """Return each HOST:PORT of an `--rdzv-endpoint` that names several nodes.
+
+    Any other value, even "", is returned unparsed, as the list's only entry.
+    """
     text = options.rdzv_endpoint
     if "," not in text or "://" in text or options.lighthouse:
         return [text]
@@ -144,7 +154,7 @@ def _endpoints(options: ParsedOptions) -> list[str]:
     if any(entry.isdecimal() for entry in entries):
         raise ConfigError(f"{name}={text}: write a host before each port")
     parsed = [addresses.ADDRESS.parse(entry, name) for entry in entries]
-    # A port that is written once applies to all hosts: `node0,node1:29400`.
+    # A host without a port gets the last port that is written, as node0 in `node0,node1:29400`.
     ports = [address.port for address in parsed if address.port is not None]
     default_port = ports[-1] if ports else DEFAULT_PORTS[options.rdzv_backend]
     if 0 in ports:
@@ -168,7 +178,10 @@ def _endpoints(options: ParsedOptions) -> list[str]:
 def _meeting_at(
     options: ParsedOptions, endpoint: str, node_rank: int | None, machine: Machine
 ) -> Meeting:
-    """Return the meeting without failover, where `endpoint` stands for `--rdzv-endpoint`."""
+    """Return the Meeting, except for its fields about failover and endpoints.
+
+    `endpoint` is the first address in `--rdzv-endpoint`, or "" if there is none.
+    """
     backend = options.rdzv_backend
     nodes_max = options.max_nodes
     if backend not in DEFAULT_PORTS:
@@ -197,6 +210,8 @@ def _meeting_at(
     host, port = _address(options, endpoint)
     if is_static:
         return _static_meeting(options, node_rank, machine, host, port)
+    # As under torchrun, `--rdzv-conf is_host=...` says whether this node is the host. Without it,
+    # this node is the host if the endpoint names its machine.
     if is_host_text := options.rdzv_conf.get("is_host"):
         is_host = FLAG.parse(is_host_text, "--rdzv-conf is_host")
         return _at_an_agent(options, host, port, is_host=is_host, only_if_free=False)
@@ -213,10 +228,11 @@ def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int |
             f"{options.named('lighthouse')} and --rdzv-endpoint are two lighthouses; give one "
             "of them"
         )
+    # The nodes do not meet at `--master-port` here, but a script without replica groups may rely on
+    # that port. So the first node, which hosts the workers' store, still puts the store there.
     is_first_node = options.max_nodes == 1 or (node_rank == 0 and options.is_given("master_addr"))
     has_store_port = backend == "static" and options.is_given("master_port")
     if is_first_node and has_store_port and not options.has_groups:
-        # The store keeps the given port, since the script may rely on it.
         return replace(meeting, store=_address(options, endpoint=""))
     return meeting
 
@@ -236,6 +252,7 @@ def _static_meeting(
     return replace(
         meeting,
         is_alone=is_host and is_one_node and is_loopback(host),
+        # Each replica group needs a store of its own, so groups cannot use the one given port.
         store=(host, port) if is_host and not options.has_groups else None,
     )
 

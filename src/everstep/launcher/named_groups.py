@@ -3,7 +3,9 @@
 This serves `--replica-groups N` and `--replica-group-id`. automatic_groups.py serves
 `--replica-groups auto`. Options that contradict each other raise a ConfigError.
 
-A *spare* is a node beyond those that the groups need.
+A node's *number* is its index among the job's nodes, from `--node-rank` or from the scheduler. Not
+every node has one. A *spare* is a node beyond those that the groups need. With these options,
+`--nnodes` is the number of nodes in one group, not in the job.
 """
 
 import dataclasses
@@ -23,11 +25,12 @@ def group_ids(
 ) -> tuple[str, ...]:
     """Return the names of this node's replica groups, or () for a job without replica groups.
 
+    All nodes of a group must arrive at the same name, and no other group may have that name.
     `--replica-group-id` takes precedence. Without it, the groups are:
 
-    - named after the Slurm job, if that Slurm job is only a part of the training job;
+    - named after the Slurm job, if that has only one group's nodes, and other groups are expected;
     - else numbered, if this node runs all of the job's groups, or has a number;
-    - else named after the host.
+    - else named after the host. That works only for groups of one node.
     """
     count = _groups_on_node(options)
     if count == 0:
@@ -37,8 +40,8 @@ def group_ids(
     first_group = 0
     if not name and not meeting.is_alone:
         # `nodes_max` is the size of a group, and `nodes_started` is how many nodes Slurm has
-        # started (0 if unknown). If that is at most one group's worth, a node's number does not
-        # say which group it belongs to.
+        # started (0 if unknown). Suppose that each group of 2 nodes is a Slurm job of its own. Then
+        # every group has the nodes 0 and 1, and only the Slurm job's id tells the groups apart.
         is_size_fixed = nodes_min == nodes_max
         started_at_most_one_group = is_size_fixed and 0 < node.nodes_started <= nodes_max
         started_exactly_one_group = is_size_fixed and node.nodes_started == nodes_max
@@ -48,7 +51,8 @@ def group_ids(
         elif started_at_most_one_group and runs_all_groups:
             pass  # the groups are numbered from 0, whatever this node's number is
         elif node.number is not None and is_size_fixed:
-            # With N nodes to a group, nodes 0 to N - 1 make up the first groups, and so on.
+            # With 2 nodes to a group and `count` 4, nodes 0 and 1 run the groups 0 to 3, nodes 2
+            # and 3 run the groups 4 to 7, and so on.
             first_group = node.number // nodes_max * count
             # Leftover nodes wrap around to group 0, and become spares of the existing groups.
             if options.num_replica_groups:
@@ -124,20 +128,26 @@ def may_change_group(options: ParsedOptions, node: NodePlacement, groups: tuple[
     if not groups or node.number is None or options.is_given("replica_group_id"):
         return False
     if not groups[0].isdecimal():
-        # The group is named after a Slurm job, and its nodes stay together.
+        # The group is named after a Slurm job or a host, and its nodes stay together.
         return False
     return len(groups) == 1 or options.max_nodes == 1
 
 
-# A node whose own group is full may choose an unused one among this many groups.
 def groups_to_choose_from(
     options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]
 ) -> int:
-    """Return the job's number of groups if another node may have this node's number, or else 0.
+    """Return among how many groups this node may choose an unused one, if its own group is full.
 
-    Each Kubernetes Job and each Slurm step numbers its nodes from 0, so two nodes may have the same
-    number. Slurm reports how many tasks a step has. If they are enough for all groups, the job has
-    no other step, and the numbers are unique. Kubernetes reports no such count.
+    Each Kubernetes Job and each Slurm step (one `srun`) numbers its nodes from 0. Suppose that two
+    of them start nodes for one job. Then two nodes pick group 0, and another group gets no node. So
+    the node that finds its group full may move to any unused group of the job.
+
+    The result is the job's number of groups, or 0 if the node has no such choice:
+
+    - The node has no number, or the user has chosen it with `--node-rank`.
+    - The number is beyond the job's groups, so the node is meant to be a spare.
+    - Its Slurm step has enough nodes for all groups, so there is no other step, and the numbers are
+      unique. Kubernetes does not report how many nodes it has started.
     """
     total = options.num_replica_groups or 0
     if node.number is None or options.is_given("node_rank"):
@@ -164,6 +174,7 @@ def placement_in_group(
         if may_change_group(options, node, groups) and ranks != RankPolicy.INFRASTRUCTURE.value:
             return dataclasses.replace(node, number=None, nodes_started=0)
         return dataclasses.replace(node, number=node.number % nodes_max, nodes_started=0)
+    # Without groups, the number stays as it is. It is only checked, if it is to be the node's rank.
     is_number_the_rank = options.is_given("node_rank") and ranks in ("", "infrastructure")
     if is_number_the_rank and options.node_rank >= nodes_max:
         raise ConfigError(

@@ -29,9 +29,11 @@ PROBE_BYTES = 4096
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 DISK_BROKEN_ERRNOS = (errno.EIO, errno.EROFS)
 
-# This includes one second for the resolution of HTTP's Date header.
+# With a larger skew between the two clocks, the finding recommends a remedy. The lighthouse's time
+# comes from HTTP's Date header, which has only whole seconds, so one second here allows for that.
 CLOCK_SKEW_TOLERATED_S = 3.0
-# A larger skew is fatal, since it also affects certificate checks and file timestamps.
+# A larger skew is fatal, since it also affects certificate checks and file timestamps. It makes
+# `everstep doctor` fail, but an agent never excludes its node for it (health_verdict.py).
 CLOCK_SKEW_FATAL_S = 60.0
 CLOCK_REQUEST_TIMEOUT_S = 10.0
 
@@ -41,7 +43,11 @@ GPU_FIELDS = "index,name,ecc.errors.uncorrected.volatile.total,clocks_throttle_r
 
 
 class Subject(enum.Enum):
-    """Marks the findings that an agent or `everstep doctor` treats differently from the rest."""
+    """What a finding is about. A fatal finding does not always count against the machine.
+
+    An agent tolerates a wrong CLOCK, and the errors that ONE_GPU had before the agent began.
+    `everstep doctor --node` ignores the LIGHTHOUSE.
+    """
 
     CLOCK = enum.auto()
     LIGHTHOUSE = enum.auto()
@@ -87,11 +93,12 @@ def shared_memory() -> Finding:
 
 
 def disk() -> Finding:
-    """Check the folder for temporary files. A full disk is not counted as the machine's fault."""
+    """Check the folder for temporary files. A broken disk is fatal, and a full one is not."""
     try:
         folder = tempfile.gettempdir()
     except OSError as no_folder:
-        # No folder at all can be written. The error does not say why, so this is always fatal.
+        # Python has found no folder at all that can be written. The error does not say whether the
+        # disks are broken or full, so this is fatal in both cases.
         detail = str(no_folder.strerror)
         return Finding("disk", detail, "free space there, or set TMPDIR", is_fatal=True)
     free_mib, error = _probe_free_space(folder)

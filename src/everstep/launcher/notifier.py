@@ -3,12 +3,10 @@
 The *lighthouse* is the job's coordinating server, and an *agent* is a node's `everstep run`. The
 lighthouse gives each alarm to only one of the job's agents (core/status/alarms.py).
 
-The lighthouse cannot report its own outage, so it gives each agent a number in advance: its *turn*.
-The agent with turn 0 sends the first notification of an outage, the agent with turn 1 sends a
-reminder an hour later, and so on.
-
-Under failover an outage means that most *voters* (the agents that elect the lighthouse) are lost,
-and probably the agent with turn 0 too. So each voter that is left notifies without regard to turns.
+The lighthouse cannot report its own outage, and the agents must not all report it at once. So the
+lighthouse gives each agent a number in advance, which this file calls the agent's *turn*. The agent
+with turn 0 sends the first notification of an outage, the agent with turn 1 sends a reminder an
+hour later, and so on.
 """
 
 import contextlib
@@ -59,7 +57,8 @@ class Notifier:
         self._sender = Sender(settings.notify) if settings.notify is not None else None
         self._is_ending = threading.Event()
         self._thread = threading.Thread(target=self._run, name="everstep-alarms", daemon=True)
-        # The lighthouse's latest answer. It is kept during an outage, for its turn and its summary.
+        # The lighthouse's latest answer. It is kept when polls fail, since it has this agent's turn
+        # and the job's last known status.
         self._last_answer: Answer | None = None
         # These times are on the monotonic clock.
         self._outage_since: float | None = None
@@ -98,7 +97,7 @@ class Notifier:
         self._target = dataclasses.replace(target, connect_timeout_s=REQUEST_TIMEOUT_S)
 
     def group_ended(self, code: int, why: str, *, is_known: bool) -> None:
-        """Record how a group has ended on this node. `is_known` is True if the lighthouse knows."""
+        """Record how a group has ended here. `is_known` says whether the lighthouse was told."""
         self._exit_code = code
         self._why_ended = why
         self._lighthouse_knows_end = is_known
@@ -109,7 +108,10 @@ class Notifier:
             self._report_outage_if_due()
 
     def _poll(self, *, is_last: bool) -> bool:
-        """Send the alarms that are due, and return whether the lighthouse has answered."""
+        """Send the alarms that are due, and return whether the lighthouse has answered.
+
+        `is_last` tells the lighthouse that this agent is exiting, and will not poll again.
+        """
         assert self._settings.notify is not None
         ask = Ask(
             receiver=self._settings.notify.digest,
@@ -154,8 +156,9 @@ class Notifier:
             # This is no outage: the lighthouse answers, but it is of release 0.2.0 or does not know
             # the job.
             self._outage_since = None
-            # `_last_answer` is kept for its turn. A lighthouse that replaces another never learns
-            # of a job that has ended, so the agent with turn 0 reports that end (`_poll_at_end`).
+            # Do not clear `_last_answer`. Suppose that the job ends while the lighthouse is down.
+            # The next lighthouse never hears of the job, so an agent must report the end itself.
+            # The turn in `_last_answer` says which agent does (`_poll_at_end`).
 
     def _send(self, alarm: Alarm, body: str) -> None:
         assert self._sender is not None
@@ -175,6 +178,8 @@ class Notifier:
         # Each agent reports an outage only once. Agents with later turns send the hourly reminders.
         if self._has_reported_outage(self._outage_since, now):
             return
+        # Under failover, an outage means that most voters are lost, and probably the agent with
+        # turn 0 too. So each voter that is left acts as if it had turn 0.
         turn = 0 if self._is_voter() else self._turn
         if outage_s < OUTAGE_GRACE_S + turn * HOUR_S:
             return
@@ -216,11 +221,19 @@ class Notifier:
 
     @property
     def _is_end_left_to_others(self) -> bool:
-        """Whether a lighthouse that hands out alarms has heard how the group here has ended."""
+        """Whether this agent can leave the alarm about the job's end to the lighthouse.
+
+        It can if the lighthouse was told how the group here has ended, and has answered an earlier
+        poll. That answer shows that it is a lighthouse that hands out alarms.
+        """
         return self._lighthouse_knows_end and self._last_answer is not None
 
     def _poll_at_end(self) -> None:
-        """Poll while the job is ending, with a timeout, and send this agent's last alarms."""
+        """Send the last alarms before this agent exits, above all the one about the job's end.
+
+        The lighthouse knows how the job has ended only when all agents have ended their groups. So
+        if the others are about to do that, keep polling for up to JOB_END_TIMEOUT_S.
+        """
         deadline = time.monotonic() + JOB_END_TIMEOUT_S
         is_answered = self._poll(is_last=False)
         while (
@@ -233,8 +246,8 @@ class Notifier:
         if is_answered:
             self._poll(is_last=True)
             return
-        # The lighthouse does not answer, so only the agent with turn 0 notifies. If the lighthouse
-        # knew that the group had ended, it was up to the lighthouse to hand out that alarm.
+        # The lighthouse does not answer, so an agent must report the end itself. Only the one with
+        # turn 0 does, and only if the lighthouse cannot have handed that alarm to another agent.
         if self._exit_code is None or self._turn != 0 or self._is_end_left_to_others:
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(

@@ -28,7 +28,10 @@ log = logging.getLogger("everstep.launcher")
 
 
 class Unquoted(str):
-    """A value that has no quotes in the file. Only an unquoted `null` means YAML's null."""
+    """A value that has no quotes in the file.
+
+    All values are read as text. This type tells YAML's null, a bare `null`, from the text "null".
+    """
 
     __slots__ = ()
 
@@ -48,8 +51,8 @@ def config_file(path: str) -> dict[str, Written]:
             "TOML only if its name ends with .toml"
         )
     options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
-    # `_find_section` searches at any depth, but here the section must be at the top level. So it
-    # gets only the top-level keys that spell SECTION.
+    # In this file the section must be at the top level, but `_find_section` searches at any depth.
+    # So it gets only what the line above has left out: the top-level entry for SECTION.
     section = _find_section({key: table[key] for key in table if key not in options})
     known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
     in_section = {} if section is None else _section_values(section, where)
@@ -83,7 +86,10 @@ def _section_values(section: object, where: str) -> dict[str, Written]:
 
 
 def _find_section(table: object) -> object:
-    """Return the first `fault_tolerance` at any depth, as NVIDIA's launcher finds it, or None."""
+    """Return the first section `fault_tolerance` at any depth, as NVIDIA's launcher finds it.
+
+    The result is {} for an empty section, and None if there is no such section.
+    """
     if isinstance(table, dict):
         for name, value in table.items():
             if spelling.key(name) == SECTION:
@@ -115,7 +121,10 @@ def _table_values(
 
 
 def _one_value(name: str, value: object, where: str) -> Written | None:
-    """Return one value of the file, or None where the file says that it is not set."""
+    """Return the file's value for the option `name`, or None if the file says that it is not set.
+
+    Raises ConfigError for a list or a table that the option cannot take.
+    """
     other_kinds: dict[str, spelling.Kind[object]] = {
         SCRIPT: spelling.PATH,
         SCRIPT_ARGS: option_kinds.SCRIPT_ARGUMENTS,
@@ -126,7 +135,8 @@ def _one_value(name: str, value: object, where: str) -> Written | None:
         # For a time limit, null means "no limit" and not "unset", as in NVIDIA's launcher.
         return "null" if kind is spelling.LIMIT else None
     if kind is option_kinds.HEALTH_CHECK and isinstance(value, Unquoted):
-        # A program that rewrites a YAML file turns `off` into `false`.
+        # YAML 1.1 takes `off` for a boolean, so a program that rewrites the file makes it `false`.
+        # That must not be run as the shell command `false`, which would exclude every node.
         return OFF if value.lower() == "false" else str(value)
     if isinstance(value, str):
         return str(value)
@@ -146,7 +156,8 @@ def _one_value(name: str, value: object, where: str) -> Written | None:
 def _entries_as_text(table: Mapping[str, str], has_limits: bool, where: str) -> dict[str, str]:
     """Return a table's entries as text.
 
-    An entry whose value is null is dropped. With `has_limits` it is kept, and means "no limit".
+    An entry whose value is null is dropped, unless `has_limits` says that the values are time
+    limits. There null means "no limit", so the entry is kept.
     """
     found = {}
     for key, value in table.items():
@@ -208,7 +219,8 @@ def _parse_yaml(text: str, where: str) -> object:
         try:
             found = yaml.load(text, Loader=Loader)
         except yaml.YAMLError:
-            # PyYAML refuses a tab at the end of a line, where nobody can see it.
+            # PyYAML refuses a tab at the end of a line, where nobody can see it. So try again
+            # without the blanks at the ends of lines.
             found = yaml.load(re.sub(r"[^\S\r\n]+(?=[\r\n]|\Z)", "", text), Loader=Loader)
     except (yaml.YAMLError, RecursionError, ValueError) as error:
         reason = " ".join(str(error).replace('in "<unicode string>", ', "in ").split())

@@ -1,4 +1,8 @@
-"""Parsers (`Kind`s) for values that only `everstep run` has. settings/spelling.py has the rest."""
+"""Parses the values of options that only `everstep run` has, such as the `2:4` of `--nnodes`.
+
+The `Kind`s at the end of this file pair each parser with a description of what it accepts, and
+option_table.py gives each option its Kind. settings/spelling.py has Kind, and the general ones.
+"""
 
 import collections
 import logging
@@ -17,7 +21,8 @@ NODES_MAX = 100_000
 STREAM_MASK_MAX = 3
 
 # This matches a quoted text, a continued line, an escaped character or a comment, as in a shell.
-# A continued line may also end in a backslash and a space, since YAML folds line breaks to spaces.
+# YAML may have folded a continued line's break into a space, which gives `--lr 1 \ --epochs 2`. So
+# a lone backslash before an option counts as a continued line too.
 SHELL_PARTS = re.compile(
     r"""'[^']*'|"(?:\\.|[^"\\])*"|"""
     r"(?P<continued>\\\n|(?<= )\\ (?= *-))|\\.|(?P<comment>(?<!\S)#.*)"
@@ -48,7 +53,8 @@ def _streams(text: str) -> Mapping[int, int]:
     if ":" in text:
         return _streams_by_rank(spelling.pairs(text, ":"))
     mask = _stream_mask(text)
-    # The entry for rank 0 shows the mask to code that looks only at the stored entries.
+    # One mask applies to all ranks. It is also stored for rank 0, or else `values()` would be
+    # empty, and worker_logs.py would conclude that no logs are wanted.
     return collections.defaultdict(lambda: mask, {0: mask})
 
 
@@ -107,7 +113,11 @@ def _optional_host(text: str) -> str:
 
 
 def _health_check(text: str) -> str:
-    """Return the command unchanged, or "" if there is none. A word like "off" gives OFF."""
+    """Parse `--health-check`: a command, which is returned unchanged, or a word in its place.
+
+    A word like "none" gives "", which leaves the quick checks on. A word like "off" gives OFF,
+    which turns them off too.
+    """
     cleaned = spelling.word(text)
     if cleaned in (OFF, "no", "0", "disabled"):
         return OFF
@@ -147,7 +157,10 @@ def _script_arguments(text: str) -> tuple[str, ...]:
 
 
 def _is_list_with_commas(text: str) -> bool:
-    """Return whether the text is like `--lr,3e-4`, as in config files written for release 0.2."""
+    """Return whether commas separate the arguments, as in `--lr,3e-4`.
+
+    Config files that were written for release 0.2 have this form.
+    """
     if re.match(r"-[\w-]+,", text):
         return True
     is_one_plain_word = re.fullmatch(r"[^\s'\"]+", text) is not None

@@ -35,11 +35,13 @@ SCRIPT_ARGS = "training_script_args"
 RESTART_POLICY = choice("any-failed", "min-healthy", "group")
 
 SHORT_FLAGS = {"module": "-m", "redirects": "-r", "tee": "-t"}
+# NVIDIA's ft_launcher also knows these options by a second name.
 OTHER_FLAGS = {
     "ft_cfg_path": "--fault-tol-cfg-path",
     "ignore_missing_fault_tol_cfg": "--ft-ignore-missing-cfg",
 }
-# These variables do not follow the rule of `Option.variable`. None: the option has no variable.
+# An option's environment variable is usually its name behind EVERSTEP_ or PET_ (`Option.variable`).
+# These are the exceptions. With None, the option has no variable.
 OTHER_VARIABLES = {
     "replica_group_id": "REPLICA_GROUP_ID",
     "num_replica_groups": "NUM_REPLICA_GROUPS",
@@ -55,6 +57,7 @@ OTHER_VARIABLES = {
 class Option:
     """One option. Its name is also its key in a file, and its attribute of ParsedOptions."""
 
+    # `_declared_in` fills in `name` and `tool`, from the attribute and the class that declare it.
     name: str = ""
     # The tool that defines the option: "torchrun", "everstep" or "ft_launcher" (NVIDIA's).
     tool: str = ""
@@ -111,7 +114,8 @@ class Option:
     @property
     def is_switch(self) -> bool:
         """Whether the option takes no value on the command line."""
-        # A FLAG without a default can be true, false or unset, so it does take a value.
+        # FLAG is the kind for true or false. Without a default, "false" differs from "not given",
+        # and the user must be able to write it. So such an option does take a value.
         return self.kind is FLAG and self.default is not None
 
     @property
@@ -127,7 +131,9 @@ def option(kind: Kind[T], purpose: str, *, default: None = None, **details: Any)
 def option(kind: Kind[Any], purpose: str, *, default: str | None = None, **details: Any) -> Any:
     """Declare an option. `details` are further fields of Option.
 
-    As with `dataclasses.field`, the type checker sees the value that an instance will have.
+    This returns an Option, which becomes the class attribute. ParsedOptions (options.py) hides that
+    with an instance attribute, the parsed value. As with `dataclasses.field`, the overloads show
+    the type checker the type of that value.
     """
     return Option(kind=kind, help=purpose, default=default, **details)
 
@@ -484,7 +490,8 @@ class FtLauncherOptions:
     ft_learned_timeout_floor: float = option(
         SECONDS, "The lowest learned limit of a section.", default="10"
     )
-    # A *mixed* interval may hold any code of the script, so its duration is hard to predict.
+    # The time between heartbeats, or outside of sections, is called *mixed*: any code of the script
+    # may run in it. Its length is hard to predict, so its floor is higher.
     ft_learned_mixed_timeout_floor: float = option(
         SECONDS, "The lowest learned limit between heartbeats and outside sections.", default="300"
     )

@@ -50,7 +50,8 @@ class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
     """
 
     def __init__(self, given: Mapping[str, RawOption]) -> None:
-        # `_given` has only the current options. `_origins` also has the script and its arguments.
+        # `given` may also hold the script, its arguments, and old names (former_options.py).
+        # `_given` keeps only the options of option_table.py, while `_origins` covers all entries.
         self._given = {name: raw for name, raw in given.items() if name in BY_NAME}
         self._origins = {name: raw.origin for name, raw in given.items()}
         for option in OPTIONS:
@@ -93,7 +94,10 @@ class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
         return self._origins.get(name, "default")
 
     def named(self, name: str) -> str:
-        """Return the option's flag for error messages, plus the variable or file that set it."""
+        """Return how a message names the option: "--nnodes", or "--nnodes (PET_NNODES)".
+
+        The parentheses name the variable or the file that has set the option, if one has.
+        """
         flag = BY_NAME[name].flag
         if not self.is_given(name) or self.raw(name).origin == COMMAND_LINE:
             return flag
@@ -122,6 +126,8 @@ def read(
     if "config" in in_line_or_environment:
         path = spelling.PATH.parse(in_line_or_environment["config"].value, "--config")
         in_files = _with_origin(option_files.config_file(path), path)
+    # The file of `--config` may itself name the file of `--ft-cfg-path`, so that is read second.
+    # Where both files set an option, the second one wins.
     given = in_files | in_line_or_environment
     if "ft_cfg_path" in given:
         path = spelling.PATH.parse(given["ft_cfg_path"].value, "--ft-cfg-path")
@@ -146,10 +152,10 @@ def _in_environment(environ: Mapping[str, str]) -> dict[str, RawOption]:
 
 
 def _check_that_nodes_can_meet(options: ParsedOptions, environ: Mapping[str, str]) -> None:
-    """Refuse a job of several nodes whose options do not say where they meet.
+    """Refuse to run if the environment speaks of several nodes, but no option says where they meet.
 
-    An older Kubernetes PyTorchJob sets only RANK and WORLD_SIZE. Without this check, each of its
-    pods would train alone.
+    An older Kubernetes PyTorchJob sets RANK and WORLD_SIZE, but no variable of our options. Without
+    this check, each of its pods would train alone.
     """
     rank = spelling.unquoted(environ.get("RANK", ""))
     size = spelling.unquoted(environ.get("WORLD_SIZE", "1"))
@@ -165,7 +171,7 @@ def _check_that_nodes_can_meet(options: ParsedOptions, environ: Mapping[str, str
 
 
 def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
-    """Print each value as `everstep run` would understand it, and where it came from."""
+    """Run `everstep config show`: print each option's value, and where it came from."""
     # If this runs within a worker, ignore the variables that tie that worker to its job.
     options = read(arguments, without_job(environ), command_line.SHOW_COMMAND)
     switches = command_line.parse(arguments, command_line.SHOW_COMMAND)
@@ -196,7 +202,10 @@ def _show_as_json(options: ParsedOptions, with_origin: bool) -> None:
 
 
 def _as_json(options: ParsedOptions, option: Option) -> object:
-    """Return the parsed value of a number, a flag or a list of strings, and all else as text."""
+    """Return an option's value for JSON.
+
+    Numbers, flags and lists of strings keep their type. Any other value becomes text.
+    """
     value = getattr(options, option.name)
     if value is None and not options.is_given(option.name):
         return option.default

@@ -35,6 +35,7 @@ MODULE_PREFIX = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")
 # A script exits with this code if it does not understand its command line. So does an interpreter
 # that cannot find its script.
 CODE_USAGE = 2
+# This matches exceptions that point to a mistake in the script, its settings or its installation.
 WOULD_FAIL_AGAIN = re.compile(
     r"(SyntaxError|IndentationError|TabError|ImportError|ModuleNotFoundError"
     r"|NameError|ConfigError)\b"
@@ -68,7 +69,8 @@ class Failure:
     # It is 0 for a worker that could not be started.
     pid: int = 0
     status: ExitStatus = dataclasses.field(default_factory=ExitStatus)
-    at: float  # seconds since the epoch
+    # When the agent saw the process end, in seconds since the epoch. See also `began_at`.
+    at: float
     raised: Raised | None = None
     files: WorkerFiles = dataclasses.field(default_factory=WorkerFiles)
     # Why the worker could not be started, or why the agent ended it. It is "" in all other cases.
@@ -107,7 +109,8 @@ class Failure:
 def first_failure(failures: Sequence[Failure]) -> Failure:
     """Return the likely root cause: the earliest failure.
 
-    A worker that was asked to end is chosen only if all the failed workers were.
+    A worker that the agent had asked to end has probably failed because of that. So it is chosen
+    only if there is no other.
     """
     return min(failures, key=lambda failure: (failure.was_asked_to_end, failure.began_at))
 
@@ -137,7 +140,8 @@ def read_error(path: str) -> Raised | None:
         with open(path, encoding="utf-8", errors="replace") as file:
             at = os.fstat(file.fileno()).st_mtime
             content: Any = json.loads(file.read(ERROR_BYTES_MAX))
-        # In torch's format this entry is either a table with "Type: text" and a stack, or a string.
+        # In torch's format this entry is either a string, or a table such as
+        # {"message": "ValueError: bad record", "extraInfo": {"py_callstack": "Traceback ..."}}.
         entry = content["message"]
         if isinstance(entry, dict):
             type_and_text = entry.get("message")
@@ -157,9 +161,12 @@ def read_error(path: str) -> Raised | None:
 def _without_quoted_frames(stack: str, text: str) -> str:
     """Return the stack without the frames that the exception's own `text` quotes.
 
-    An exception's message may quote another traceback. `_cause_in` would then report the quoted
-    exception, and lose the start of the message (which file could not be read, for example). The
-    frames are kept for an exception that a DataLoader re-raises, since its message adds nothing.
+    Suppose that a script raises `OSError(f"cannot read a.bin: {traceback.format_exc()}")`. Then the
+    last frames in `stack` are part of that message. `_cause_in` reports what follows the last
+    frame, so it would show only the quoted exception, and "cannot read a.bin" would be lost.
+
+    When a DataLoader re-raises its worker's exception, the quoted exception is the one that
+    matters. So in that case the frames stay.
     """
     stack = stack.rstrip()
     text = text.rstrip()
@@ -219,7 +226,7 @@ def failure_table(name: str, failures: Sequence[Failure]) -> str:
 
 
 def copy_error_file(failure: Failure, target: str) -> None:
-    """Copy the failure's error file to `target`, if the file exists and `target` is not empty.
+    """Copy the failure's error file, if it has one, to the path `target`, unless that is "".
 
     Whoever starts the agent can ask for this copy by setting the agent's TORCHELASTIC_ERROR_FILE.
     """

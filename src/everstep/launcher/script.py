@@ -13,7 +13,8 @@ The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
                               exits, since the agent no longer needs it.
     STARTED   to the agent    The script is about to begin.
     IMPORTED  to the agent    The script is importing torch. The message names the environment
-                              variables that the script has changed so far.
+                              variables that the script has changed so far. They decide whether
+                              the next start may use a standby, which imports torch without them.
     PROBLEM   to the agent    The script or program could not be run. The message says why.
 """
 
@@ -73,8 +74,9 @@ _pid_and_main_thread: tuple[int, int] = (0, 0)
 def main() -> None:
     """Wait for the agent's GO, and run what it names.
 
-    The arguments are CHANNEL_FD AGENT_PID SEARCH_PATH MODULES PADDING. The padding only makes room
-    for the title that `ps` shows.
+    The arguments are CHANNEL_FD AGENT_PID SEARCH_PATH MODULES PADDING. A standby imports MODULES
+    in advance, with the folder SEARCH_PATH first in `sys.path`. For any other interpreter both are
+    empty. The padding only makes room for the title that `ps` shows (`set_title`).
     """
     channel_fd, agent_pid, search_path, modules, _ = sys.argv[1:]
     os.set_inheritable(int(channel_fd), False)
@@ -124,8 +126,9 @@ def die_with_parent(pid: int) -> None:
     """
     if _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
-    # The parent may have ended before the prctl() call, and then no signal would come. getppid()
-    # returns 0 for a parent outside of this process's pid namespace.
+    # The parent may have ended before the prctl() call, and then no signal would come. This process
+    # would then have another parent. A 0 proves nothing: getppid() returns that for any parent
+    # outside of this process's pid namespace.
     if os.getppid() not in (pid, 0):
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -231,7 +234,8 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     count_steps()
     _report_import_of_torch(channel)
 
-    # This function was called from the old `__main__`, so that must live until the script ends.
+    # The script gets a fresh `__main__`. The present one belongs to the `python -c` code that has
+    # called `main`, and is still on the stack. `old_main` keeps it alive until the script ends.
     old_main = sys.modules["__main__"]
     sys.modules["__main__"] = types.ModuleType("__main__")
     namespace = vars(sys.modules["__main__"])
@@ -242,8 +246,9 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     # The interpreter itself calls this function for `-m`. The public `run_module` would take the
     # namespace away when the module ends. The type stubs do not have the private name.
     run_module_as_main = getattr(runpy, "_run_module_as_main")  # noqa: B009
+    # A script file is compiled into `code`. Any other target leaves `code` None, and runpy runs
+    # `module`: the name that was given with `-m`, or the `__main__` inside a folder or an archive.
     code = None
-    # What runs if `code` stays None: the target of `-m`, or `__main__` in a folder or archive.
     module = "__main__"
     try:
         if run_as == MODULE:
@@ -298,8 +303,8 @@ def _write_whole_lines_if_shared() -> None:
 def _report_import_of_torch(channel: socket.socket) -> None:
     """Send IMPORTED now if torch is imported already, or else when the script imports it."""
     if "torch" in sys.modules:
-        # This process was a standby. An earlier start has shown that the script sets no variable
-        # that matters to the import of torch.
+        # This process was a standby. The agent prepares one only if an earlier start has shown that
+        # the script sets no variable that matters to the import of torch. So none is reported.
         _send_imported(channel, [])
         channel.close()
     else:
@@ -360,9 +365,9 @@ def _show_with_traceback(
 ) -> None:
     """Make the interpreter print only `script_traceback` when this exception reaches it.
 
-    That keeps the launcher's frames out of what the user reads. If another worker has shown the
-    same exception, nothing is printed. If the exception only results from another worker's death,
-    a single line is printed.
+    That keeps the launcher's frames out of what the user reads. If the exception only results from
+    another worker's death, a single line is printed instead. If `was_shown_before` finds that
+    another worker has shown the same exception, nothing is printed.
     """
     if isinstance(error, SystemExit):
         return
