@@ -14,6 +14,7 @@ PACKAGE = Path(__file__).parent
 
 def main() -> None:
     copy = PACKAGE / "simulator_copy"
+    # `root` is the folder that contains `tests/`: the wheel's copy, or the top of a checkout.
     root = copy if copy.is_dir() else PACKAGE.parents[1]
     say_outdated("python -m everstep.sim", "run `python -m tests.simulator` in a checkout")
     sys.path.insert(0, str(root))

@@ -4,19 +4,22 @@ A *donor* is a member that sends the state to a *joiner*, a replica group that e
 job. It sends a manifest of the state's structure, the tensors' bytes in chunks, and each chunk's
 *digest* (its xxh3_64). A joiner fetches from all donors at once (http_fetch.py):
 
-    GET /manifest                     200 an xxh3_64, the snapshot's id, and the manifest
+    GET /manifest                     200 the snapshot's id and manifest, after a digest of both
                                       404 nothing is offered yet
-    GET /{id}/chunks/{first}-{end}    200 for each chunk of [first, end) its bytes and its xxh3_64
-    GET /{id}/digests/{first}-{end}   200 for each of those chunks its xxh3_64
+    GET /{id}/chunks/{first}-{end}    200 the chunks in [first, end), each followed by its digest
+    GET /{id}/digests/{first}-{end}   200 only the digests of those chunks
                                       410 (for both) the snapshot has been withdrawn
 
+A *snapshot* is the state as it is served, straight from the live tensors (snapshot.py). Each one is
+served under a *key*, a name that donor and joiner both compute. Once the donor has revoked a
+snapshot, none of its digests is sent, and a joiner accepts no chunk without its digest.
+
 Before the first request both ends prove that they know the job token (net/peer_auth.py), and the
-joiner names the key of the one transfer that it may read. After that, the digests protect
-the data against corruption, but not against an attacker on the path. That would need TLS.
+joiner names one key. The connection can read only that key's snapshot. After that, the digests
+protect the data against corruption, but not against an attacker on the path. That would need TLS.
 
 Each joiner is served by a thread of its own, which mostly waits in the kernel. So a slow or dead
-joiner costs one idle thread, and delays nobody. A snapshot is read straight from the live tensors
-(snapshot.py), and its digests are sent only as long as those tensors have not changed.
+joiner costs one idle thread, and delays nobody.
 """
 
 import contextlib
@@ -63,10 +66,14 @@ class _Offer(NamedTuple):
 
 
 class HttpTransport:
-    """The RecoveryTransport (transport.py) over HTTP. It offers one snapshot at a time.
+    """The RecoveryTransport (transport.py) over HTTP. It serves snapshots in two ways.
 
-    Unlike other transports, it can also transfer a state while the donor trains (pieces.py). For
-    that the donor calls `lend`, and the joiner calls `read`.
+    - An *offer* is what every transport has: the donor calls `offer` and pauses, and the joiner
+      calls `fetch`. There is one offer at a time, so a new one replaces the old one.
+    - A *loan* is read while the donor trains (pieces.py): the donor calls `lend`, and the joiner
+      calls `read`. Several loans may be open at once. Only this transport has them.
+
+    `withdraw` ends an offer or a loan.
     """
 
     name = "http"
@@ -74,7 +81,7 @@ class HttpTransport:
     def __init__(self, stall_s: float = STALL_S) -> None:
         self.stall_s = stall_s
         self._token = b""
-        # This guards the offer and the joiners.
+        # This is the lock for the offer, the loans and the joiners.
         self._changed = threading.Condition()
         self._offer: _Offer | None = None
         # The snapshots of `lend`, by key. They are served in addition to the offer.
@@ -159,7 +166,7 @@ class HttpTransport:
         self._unguard()
 
     def offered(self, key: str, wait_s: float = 0.0) -> Snapshot | None:
-        """Return the snapshot offered under this key, or None if none comes within `wait_s`."""
+        """Return the offer or loan under this key, or None if none comes within `wait_s`."""
         with self._changed:
             self._changed.wait_for(lambda: self._is_closed or self._snapshot_for(key), wait_s)
             return self._snapshot_for(key)
@@ -192,7 +199,8 @@ class HttpTransport:
     def _disconnect(self, matches: Callable[[str], bool]) -> None:
         """Shut down each joiner's connection for which `matches(key)` returns True.
 
-        The caller holds the lock. Otherwise a socket could be closed, and its number reused.
+        The caller must hold the lock. Without it, `_serve` could close a socket meanwhile, and the
+        shutdown could hit another connection that has been given the same file descriptor.
         """
         for sock, (key, _) in self._joiners.items():
             if matches(key):
@@ -292,7 +300,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         self._send_header_lines(HTTPStatus.OK, payload_bytes + len(chunks) * DIGEST_BYTES)
         for index in chunks:
             views = snapshot.chunk(index)
-            # A chunk may span several tensors. Unless joined, each would take a write of its own.
+            # A chunk may span many small tensors. Join their bytes, to avoid one write for each.
             if len(views) != 1:
                 views = [memoryview(b"".join(views))]
             computed = xxhash.xxh3_64()

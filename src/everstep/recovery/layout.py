@@ -2,10 +2,11 @@
 
 The result is a *manifest*, which describes the state without the tensors' bytes (manifest.py).
 
-Tensors that share memory are sent once. For a view of a large buffer, only the bytes that it covers
-are sent. Overlapping views share memory again at the receiver, while separate views of one storage
-arrive as separate tensors. A *region* is the range of bytes that one tensor covers, or several
-overlapping ones.
+The bytes are sent in *regions*. A region is the range of bytes that one tensor covers, or several
+overlapping ones. Suppose that the state holds the views `b[0:10]`, `b[5:20]` and `b[50:60]` of a
+large buffer `b`. The first two overlap, so they form one region: their bytes are sent once, and
+they share memory again at the receiver. The third is a region of its own, and arrives as a separate
+tensor. The rest of `b` is not sent.
 """
 
 import contextlib
@@ -72,8 +73,9 @@ _INTEGERS_BY_WIDTH = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.i
 def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]]:
     """Return the encoded tree for a manifest, and the state's tensors by path.
 
-    The *tree* is the state with each tensor replaced by its number. A *path* is the keys that lead
-    to a value, joined by dots.
+    The *tree* is the state with each tensor replaced by its number, which is its position in the
+    returned dict. A *path* is the keys that lead to a value, joined by dots.
+
     Raise ConfigError with the path of the first value that cannot be sent. A defaultdict arrives as
     a dict, a torch.Size as a tuple, and a Parameter as a tensor.
     """
@@ -140,7 +142,7 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
     if type(value) is range:
         return pack(RANGE, _packed_items((value.start, value.stop, value.step), path, 0, tensors))
     if isinstance(value, torch.Tensor):
-        # Two tensors can have the same path, because a key may contain dots.
+        # Make the path unique. `{"a.b": x}` and `{"a": {"b": y}}` both give the path "a.b".
         while path in tensors:
             path += "'"
         # `local_of` returns this rank's shard of a DTensor, or all of any other tensor.
@@ -195,6 +197,7 @@ def _packed_key(key: object, path: str, depth: int) -> object:
 
 
 def _checked_text(text: str, path: str) -> str:
+    """Return the text, or raise ConfigError if UTF-8 cannot encode it."""
     if not text.isascii() and any(map(_is_surrogate, text)):
         raise ConfigError(
             f"{path or 'the state'} contains text with lone surrogates, {text[:40]!r}; use bytes"
@@ -272,10 +275,12 @@ class _View(msgspec.Struct, frozen=True):
 def lay_out(
     state: Mapping[str, object], chunk_bytes: int = CHUNK_BYTES
 ) -> tuple[Manifest, list[torch.Tensor]]:
-    """Return the state's manifest, and the source of each region.
+    """Return the state's manifest, and for each region the *source* of its bytes.
 
-    A source is a view of the region's bytes, or a tensor that must be made contiguous first. No
-    tensor's bytes are read. Raise ConfigError with the path of a value that cannot be sent.
+    A source is usually a flat uint8 view of the region. For a tensor with gaps, such as a matrix
+    column, it may be that tensor itself. `as_bytes` turns either into the bytes to send.
+
+    No tensor's bytes are read. Raise ConfigError with the path of a value that cannot be sent.
     """
     tree, tensors = flatten(state)
     by_storage: dict[tuple[object, ...], list[_View]] = {}
@@ -328,7 +333,8 @@ def _as_integers(tensor: torch.Tensor) -> torch.Tensor:
 
 def _locate(number: int, path: str, tensor: torch.Tensor) -> _View:
     """Find the range of bytes that the tensor covers in its storage."""
-    # A lazy conjugation or negation is only a flag, which the bytes would not show.
+    # torch may record a conjugation or negation as a flag, and leave the bytes unchanged. Only the
+    # bytes are sent, so apply such a flag now.
     tensor = tensor.resolve_conj().resolve_neg()
     begin = int(tensor.storage_offset()) * tensor.element_size()
     # This counts the storage's elements from the tensor's first to its last, gaps included.
@@ -359,7 +365,10 @@ def _group_by_overlap(views: list[_View]) -> list[list[_View]]:
 
 
 def _region_of(views: list[_View], region: int, nodes: dict[int, TensorNode]) -> torch.Tensor:
-    """Make one region of overlapping views. Add them to `nodes`, and return the region's source."""
+    """Make one region of overlapping views, and return its source (see `lay_out`).
+
+    `region` is the new region's number. The description of each view is added to `nodes`.
+    """
     first = views[0]
     has_gaps = first.end - first.begin > first.tensor.numel() * first.tensor.element_size()
     if len(views) == 1 and has_gaps:
@@ -370,8 +379,8 @@ def _region_of(views: list[_View], region: int, nodes: dict[int, TensorNode]) ->
     base = first.begin if len(views) == 1 else first.begin - first.begin % _ALIGNMENT
     for view in views:
         nodes[view.number] = view.node(region, base)
-    # Storages that wrap the same external buffer share their address, but may differ in size. So
-    # take the one that reaches the region's end.
+    # The views' storages begin at the same address, but they may differ in size if they wrap the
+    # same external buffer. So use the storage of the view that ends last: it covers the region.
     last = max(views, key=lambda view: view.end)
     return raw_view(last.tensor, base, last.end - base)
 

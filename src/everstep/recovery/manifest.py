@@ -8,8 +8,8 @@ The manifest's `tree` is the state's nested containers and plain values, encoded
 `pack` encodes the types that MessagePack lacks as extension types: references to tensors,
 containers other than dict and list, large and complex numbers, and numpy values.
 
-`decode` trusts nothing. Any manifest that it returns can be built, and all its tensors lie wholly
-inside their regions.
+`build` turns the tree back into a state. `decode` reads a manifest that a peer has sent, and trusts
+nothing: `build` accepts any manifest that it returns, and every tensor lies inside its region.
 """
 
 import bisect
@@ -32,7 +32,7 @@ DIMENSIONS_MAX = 64
 CHUNK_BYTES_MIN = 1 << 10
 CHUNK_BYTES_MAX = 64 << 20
 DIGEST_BYTES = 8  # xxh3_64
-_ITEM_BYTES_MAX = 16
+_ITEM_BYTES_MAX = 16  # complex128
 _INT64_MAX = (1 << 63) - 1
 # numpy's bools, integers, floats and complex numbers can be sent. Other kinds may hold pointers.
 NUMBER_KINDS = "biufc"
@@ -87,7 +87,7 @@ class ShardedNode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Sharded(msgspec.Struct, frozen=True):
-    """Stands for a DTensor in a tree built without data. `local` describes this rank's part."""
+    """Stands for a DTensor when `build` makes no tensors. `local` describes this rank's part."""
 
     node: ShardedNode
     local: object
@@ -106,8 +106,8 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     region_bytes: tuple[int, ...]
     tensors: tuple[TensorNode, ...]
     tree: bytes
-    # A *sample* for each chunk: the xxh3_64 of its first bytes. Chunks whose samples differ are
-    # different. A manifest on disk has no samples.
+    # A *sample* for each chunk: the xxh3_64 of its first bytes. With it a joiner can tell cheaply
+    # that its own version of a chunk differs. A manifest on disk has no samples.
     samples: bytes = b""
     # These regions lie on the sender's GPU. A manifest on disk names none.
     on_gpu: tuple[int, ...] = ()
@@ -127,19 +127,20 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
 class Chunks:
     """Cuts the payload into chunks of at most `chunk_bytes`.
 
-    A region of at least `chunk_bytes / 16` shares no chunk with other regions. So a joiner need not
-    fetch a large tensor that it already has, such as a frozen weight, even if the small weights
-    next to it in the payload have changed.
+    Small regions are packed together into chunks. A *large* region, of at least `chunk_bytes / 16`,
+    shares no chunk with other regions. So a joiner need not fetch a large tensor that it already
+    has, such as a frozen weight, even if the small weights next to it in the payload have changed.
     """
 
     def __init__(self, region_bytes: Sequence[int], chunk_bytes: int) -> None:
-        # The numbers of the regions that are not empty, and the offset of each in the payload.
+        # `_regions` has the numbers of the regions that are not empty. `_region_starts` has the
+        # offset of each in the payload, followed by the payload's size.
         self._regions = [region for region, size in enumerate(region_bytes) if size]
         sizes = (region_bytes[region] for region in self._regions)
         self._region_starts = list(itertools.accumulate(sizes, initial=0))
         self.total_bytes = self._region_starts[-1]
         # The offset of each chunk in the payload. The payload's size is appended at the end, so
-        # that every chunk, even the last, ends at the next item.
+        # that chunk `i` always ends at `_chunk_starts[i + 1]`.
         self._chunk_starts = [0]
         was_large = False
         for begin, end in itertools.pairwise(self._region_starts):
@@ -163,7 +164,10 @@ class Chunks:
         return self._chunk_starts[end] - self._chunk_starts[first]
 
     def pieces(self, index: int) -> Iterator[tuple[int, int, int]]:
-        """Yield (region, begin, end) for each region in a chunk. The offsets are the region's."""
+        """Yield (region, begin, end) for each *piece*: the bytes that a chunk has of one region.
+
+        `begin` and `end` count from the start of that region.
+        """
         begin = self._chunk_starts[index]
         end = self._chunk_starts[index + 1]
         position = bisect.bisect_right(self._region_starts, begin) - 1
@@ -233,7 +237,11 @@ def build(
     make_tensor: Callable[[TensorNode], object] = lambda node: node,
     make_sharded: Callable[[ShardedNode, object], object] = Sharded,
 ) -> dict[str, object]:
-    """Decode the tree. `make_tensor` makes each of its tensors, and `make_sharded` each DTensor."""
+    """Decode the tree. `make_tensor` makes each of its tensors, and `make_sharded` each DTensor.
+
+    With the defaults the tree is built *without data*: a TensorNode stands for each tensor, and a
+    Sharded for each DTensor. That is enough to check a state before its bytes have arrived.
+    """
 
     def sharded(value: object) -> object:
         node = msgspec.convert(value, ShardedNode)

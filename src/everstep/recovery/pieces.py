@@ -8,8 +8,9 @@ Two chunks may come from different steps, and a chunk may even be read in the mi
 The joiner detects that later, by comparing digests while the donor waits at a step's vote
 (engine/catching_up.py).
 
-A script may offload a tensor during a pass, which frees its storage. A chunk of such a tensor never
-counts as equal, whichever side has freed it.
+A script may offload a tensor during a forward or backward pass, which frees its storage. That can
+happen on the donor or on the joiner. A chunk of a freed tensor never counts as equal, so it is
+compared again later.
 """
 
 import math
@@ -38,19 +39,21 @@ from everstep.recovery.snapshot import Snapshot, digest_of, memory_of
 # within one step, but not too many, since each chunk adds some work to every step.
 CHUNKS_WANTED = 512
 CHUNK_BYTES_LEAST = 64 << 10
-# A script needs tensors up to this size before it begins: counters, scales and generators' states.
+# Tensors up to this size are *small*, such as counters, scales and generators' states. A joiner's
+# script needs them from its first step on, so they are never left for a later step.
 SMALL_BYTES = 8 << 10
 # A donor sends this as the digest of a chunk whose storage is freed. In practice, no real chunk
 # has this digest.
 _NO_DIGEST = bytes(DIGEST_BYTES)
-# This marks a tensor that belongs to no parameter that an optimizer updates. Those are sent last.
+# This is `Role.parameter` of every tensor other than an optimizer's parameters and their state.
+# Being infinite, it sorts such tensors last.
 NO_PARAMETER = math.inf
 
 
 class Role(NamedTuple):
     """A tensor's role in the training. Tensors are sent in the sort order of their roles."""
 
-    # The number of the parameter that the tensor belongs to.
+    # A number that a parameter shares with the tensors of its optimizer state.
     parameter: float = NO_PARAMETER
     # True for a weight, which the members compare and must keep equal. False for optimizer state.
     is_weight: bool = False
@@ -86,7 +89,7 @@ class LiveSnapshot(Snapshot):
 
         order = sorted(range(len(sources)), key=position)
         new_number = {region: number for number, region in enumerate(order)}
-        # The chunk size that gives CHUNKS_WANTED chunks, raised to the next power of two.
+        # The chunk size that gives CHUNKS_WANTED chunks, rounded up to the next power of two.
         chunk_bytes = 1 << (manifest.total_bytes // CHUNKS_WANTED).bit_length()
         manifest = msgspec.structs.replace(
             manifest,
@@ -109,6 +112,7 @@ class LiveSnapshot(Snapshot):
         return [memoryview(b"".join(map(memory_of, self._parts(index))))]
 
     def digest(self, index: int) -> bytes:
+        """Return the digest of the chunk as it is now. It is not kept, since the tensors change."""
         regions = (self._regions[region] for region, _, _ in self.chunks.pieces(index))
         if not all(map(_has_memory, regions)):
             return _NO_DIGEST
@@ -133,7 +137,8 @@ class Repair(NamedTuple):
     """A piece of a weight that differed from the donor's, and was replaced."""
 
     path: str
-    # max|ours - donor's| / max|donor's|, in units of the dtype's eps. It is infinite for integers.
+    # How large the difference was: max|ours - donor's| / max|donor's|, divided by the dtype's eps.
+    # So 1.0 is about one rounding error. It is infinite for integers.
     roundings: float
 
 
@@ -142,7 +147,8 @@ class Pieces(Arrival):
 
     A fetch may be aborted at any time. The chunks that have arrived by then stay in place.
 
-    A region is received *in place* if the memory that receives it is that of our own tensors.
+    A region is received *in place* if it overwrites our own tensors. Otherwise it gets new memory,
+    for example because it holds optimizer state that this member has not made yet.
     """
 
     def __init__(
@@ -157,15 +163,18 @@ class Pieces(Arrival):
     ) -> None:
         """`choose` returns the chunks to fetch, in their order, once the manifest has come.
 
-        - `reusable_regions` are the `new_regions()` of an earlier `Pieces`.
+        - `reusable_regions` are the `new_regions()` of an earlier `Pieces`. They are treated as our
+          own tensors, so what has arrived in them need not be fetched again.
         - `must_fit`: if False, a tensor whose shape differs from ours is no error, and gets new
           memory. A group's own cache may have grown since the group entered the quorum.
         - `tracks_changes`: if True, our bytes are compared with the donor's before they are
           overwritten, to fill `changed` and `repairs`.
         """
-        # For each of the donor's regions, Arrival keeps the memory that receives it in `_regions`,
-        # and our own region of the same layout, or None, in `_local_regions`. It looks those up in
-        # `_local_by_layout`. Its `_staging` copies to the GPU, and is None without a GPU tensor.
+        # This class uses four fields of Arrival:
+        # - `_regions[n]` is the memory that receives the donor's region n.
+        # - `_local_regions[n]` is our own region with the same layout, or None if we have none.
+        # - `_local_by_layout` has our own regions. `_local_regions` is filled from it.
+        # - `_staging` copies to the GPU. It is None if our state has no GPU tensor.
         super().__init__(local_state, in_place=True)
         self._local_by_layout.update(reusable_regions or {})
         self._roles = roles
@@ -174,6 +183,7 @@ class Pieces(Arrival):
         self._tracks_changes = tracks_changes
         # For each region, the manifest's descriptions of the tensors in it.
         self._tensor_nodes: list[TensorsOfRegion] = []
+        # A chunk waits here until it is verified, so that no damaged byte reaches our tensors.
         self._receive_buffers: dict[int, torch.Tensor] = {}
         # The names in the donor's state that this member's script has not registered.
         self.unknown_parts: list[str] = []
@@ -208,7 +218,7 @@ class Pieces(Arrival):
         return self._has_memory_for(index) and super().may_have(index)
 
     def own_digest(self, index: int) -> bytes:
-        """Do as `Arrival.own_digest`. A freed chunk has an empty digest, which no donor sends."""
+        """Do as `Arrival.own_digest`. For freed storage return b"", which matches no digest."""
         return super().own_digest(index) if self._has_memory_for(index) else b""
 
     def chunk(self, index: int) -> list[memoryview]:
@@ -257,8 +267,9 @@ class Pieces(Arrival):
     def _tensor(self, node: TensorNode) -> torch.Tensor:
         if _has_memory(self._regions[node.region]):
             return super()._tensor(node)
-        # A view would allocate the storage again. Only a fetch during a pass comes here, and its
-        # state is never loaded.
+        # The script has freed this storage, and making a view of it would allocate it again. So
+        # return a placeholder. This happens only in a fetch that runs during a forward or backward
+        # pass, and the state that such a fetch returns is never loaded.
         return torch.empty(node.shape, dtype=DTYPES[node.dtype], device="meta")
 
     # ---- questions about the chunks, once the manifest has come
@@ -277,7 +288,8 @@ class Pieces(Arrival):
     def is_bulk(self, index: int) -> bool:
         """Return whether all of the chunk's tensors are large, and are received in place.
 
-        Only such a *bulk* chunk may be left for a later step. All others are fetched on entry.
+        Only such a *bulk* chunk may be left for a later step. All others are fetched when the
+        joiner enters the quorum.
         """
         return all(
             self._is_in_place(region) and len(self._regions[region]) > SMALL_BYTES
@@ -287,17 +299,22 @@ class Pieces(Arrival):
     def bulk_in_order(self) -> list[int]:
         """Return the `is_bulk` chunks, each piece of a weight right after its optimizer state.
 
-        With weight decay, a weight and its optimizer state depend on each other, so they must be
-        fetched in the same step.
+        Suppose that a weight arrives in one step, and its optimizer state only in the next. The
+        update in between uses the stale state, and makes the weight wrong again. So the state comes
+        first. With weight decay the state depends on the weight too, so both must arrive in the
+        same step. That is why they are neighbors in this order.
         """
         return sorted(filter(self.is_bulk, range(self.chunk_count)), key=self._bundle_of)
 
     def fetched_in_whole_bundles(self) -> set[int]:
         """Return the fetched chunks whose whole bundle has arrived.
 
-        A *bundle* is the chunks that hold the same elements of a weight and of its optimizer state.
-        If no bundle is complete, return all fetched chunks: without weight decay, a part of a
-        bundle stays valid too.
+        A *bundle* is a chunk of a weight, together with the chunks at the same offset in its
+        optimizer state. If only some of them have arrived, the next update may make them wrong
+        again (see `bulk_in_order`).
+
+        If no bundle is complete, return all fetched chunks. Without weight decay they stay valid
+        even so, because the optimizer state has arrived first.
         """
         done = self.fetched | self.equal
         incomplete = {self._bundle_of(index) for index in self.wanted() if index not in done}
@@ -324,7 +341,10 @@ class Pieces(Arrival):
         }
 
     def _has_memory_for(self, index: int) -> bool:
-        """Return whether the script has freed no storage that the chunk lies in or is read from."""
+        """Return whether the chunk's memory is still there, which it is not after offloading.
+
+        This covers both the memory that receives the chunk, and our own version of the chunk.
+        """
         regions = [region for region, _, _ in self.chunks.pieces(index)]
         tensors = [
             it for region in regions for it in (self._regions[region], self._local_regions[region])
@@ -339,6 +359,8 @@ class Pieces(Arrival):
         return Role() if local is None else self._roles.get(local.data_ptr(), Role())
 
     def _compare(self, region: int, local: torch.Tensor, received: torch.Tensor) -> None:
+        """Record in `changed` and `repairs` how a received piece differs from our own bytes."""
+        # New memory holds nothing of ours to compare with, so it always counts as changed.
         is_new = not self._is_in_place(region)
         if not is_new and torch.equal(local, received):
             return

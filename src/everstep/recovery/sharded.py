@@ -20,14 +20,14 @@ from everstep.recovery.manifest import ShardedNode
 def is_sharded(value: object) -> bool:
     """Return whether the value is a DTensor.
 
-    This never imports torch.distributed.tensor. Unless that is imported already, no DTensor exists.
+    This never imports torch.distributed.tensor: a DTensor can exist only if it is imported already.
     """
     module = sys.modules.get("torch.distributed.tensor")
     return module is not None and isinstance(value, module.DTensor)
 
 
 def local_of(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this rank's part without a copy, once any collective that computes it has ended."""
+    """Return this rank's part of a DTensor, or all of any other tensor, without a copy."""
     if not is_sharded(tensor):
         return tensor.detach()
     with torch.no_grad():
@@ -84,8 +84,9 @@ class Meshes:
 def _spread(tensor: torch.Tensor) -> str:
     """Describe the mesh, this rank's position in it, and the placements.
 
-    Two tensors with the same description are divided in the same way, and this rank has the same
-    part of both.
+    An example is "[Shard(0)] on a cuda mesh 4 dp (ranks 1a2b3c4d) at [2]". The hexadecimal number
+    is a hash of the mesh's ranks. Two tensors with the same description are divided in the same
+    way, and this rank has the same part of both.
     """
     mesh = tensor.device_mesh  # type: ignore[attr-defined]
     # Count the ranks from the mesh's lowest rank. If all groups form one torch.distributed world,

@@ -1,7 +1,7 @@
 """A state that is ready to be sent to a *joiner*, a replica group that enters the running job.
 
 A snapshot has a manifest, which describes the state's structure, and the tensors' bytes, which are
-cut into chunks (manifest.py). Each chunk has a digest.
+cut into chunks (manifest.py). Each chunk has a *digest*, its checksum.
 
 A snapshot copies nothing: it lends the live tensors. These rules keep a reader from accepting a
 chunk that changed while it was read (the idea of a seqlock):
@@ -38,11 +38,15 @@ class Snapshot:
     """Live state as it was at one step boundary.
 
     `lend` runs on the training thread, after the step's optimizer has finished. All else may run on
-    any thread. The thread that serves a chunk computes its digest, which is then kept.
+    any thread. A chunk's digest is computed by the first call of `digest`, and is then kept.
     """
 
     def __init__(self, manifest: Manifest, regions: Sequence[torch.Tensor]) -> None:
-        """`regions` has a flat uint8 tensor for each region, on the CPU or on one GPU."""
+        """`regions` has a flat uint8 tensor for each region of the manifest.
+
+        A *region* is the bytes of one tensor, or of several that share memory. Each region is on
+        the CPU or on a GPU, and all those on a GPU are on the same one.
+        """
         # The id tells this snapshot from any other of the same step.
         self.id = secrets.token_hex(8)
         self.is_revoked = False
@@ -51,6 +55,7 @@ class Snapshot:
         self._regions = regions
         gpu = next((region.device for region in regions if region.is_cuda), None)
         self._gpu_copier = None if gpu is None else SideStream(gpu)
+        # These views are used only if every region is on the CPU.
         self._memory = [memory_of(region) for region in regions] if gpu is None else []
         self._digests: list[bytes | None] = [None] * self.chunks.count
 
@@ -84,8 +89,10 @@ class Snapshot:
     @cached_property
     def manifest_bytes(self) -> bytes:
         """The encoded manifest, with a *sample* for each chunk: the digest of its first bytes."""
+        # A head is the first SAMPLE_BYTES bytes of one chunk, as a list of tensors.
         heads = [self._parts(index, SAMPLE_BYTES) for index in range(self.chunk_count)]
         if self._gpu_copier is not None:
+            # Copy all heads to the host in one go, and then split the copies up by chunk again.
             copied = self._gpu_copier.in_host_memory([part for head in heads for part in head])
             heads = [[next(copied) for _ in head] for head in heads]
         samples = b"".join(sample_of([memory_of(part) for part in head]) for head in heads)
@@ -111,7 +118,7 @@ class Snapshot:
     def _parts(self, index: int, max_bytes: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
         """Return a chunk's first `max_bytes` bytes as flat uint8 views, on the CPU or the GPU.
 
-        A *part* is a tensor with the bytes of one *piece*, the chunk's range in one region.
+        The list has one view, or *part*, for each region that those bytes lie in.
         """
         parts = []
         bytes_left = max_bytes

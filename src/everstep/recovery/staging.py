@@ -18,8 +18,9 @@ class Staging:
     """Moves flat uint8 tensors, the parts of a chunk, between a GPU and the host.
 
     A chunk has several parts if it spans several tensors of the state.
-    Make it on the training thread; any thread may use it. The copies are queued on the training
-    thread's stream, so they come after its earlier work and before its later work.
+
+    Make this object on the training thread; any thread may use it. The copies are queued on the
+    training thread's CUDA stream, so they come after its earlier work and before its later work.
     """
 
     def __init__(self, device: torch.device) -> None:

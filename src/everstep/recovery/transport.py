@@ -1,7 +1,8 @@
 """The interface of every transport that carries live state from donors to a joiner.
 
 A *joiner* is a replica group that enters the running job, and a *donor* is a member that sends it
-the state. A snapshot is the donor's view of its state, and an arrival is the joiner's buffer.
+the state. A *snapshot* is the donor's view of its state (snapshot.py), and an *arrival* is the
+joiner's buffer (arrival.py). Both cut the state into chunks, each with a *digest* (a checksum).
 
     donor                                          joiner
     open(place) -> its address                     open(place)
@@ -49,7 +50,10 @@ class Place:
 
 @dataclass(frozen=True, kw_only=True)
 class Peer:
-    """A member of the quorum. `address` is what its transport's `open` returned."""
+    """A member of the quorum.
+
+    `rank` is its position in the quorum, and `address` is what its transport's `open` returned.
+    """
 
     rank: int
     name: str
@@ -70,10 +74,14 @@ class Meeting:
 
 @dataclass(frozen=True, kw_only=True)
 class Transfer:
-    """One joiner and its donors. All of them compute the same value, except for their own `rank`.
+    """Describes how one joiner gets the state from its donors.
+
+    The joiner and each donor build this object themselves. Their copies differ only in `rank`,
+    which is the builder's own position in the quorum.
 
     `key` identifies the state and the quorum, and is never reused: a failed transfer is retried
-    under another key. Ask `donors[0]` first. Different joiners may have a different first donor.
+    under another key. The joiner should ask `donors[0]` first. Different joiners may have a
+    different first donor.
     """
 
     key: str
@@ -99,7 +107,7 @@ class Fetching(Protocol):
         """
 
     def abort(self) -> None:
-        """Make `run` raise within milliseconds, or as soon as it is called.
+        """Make `run` raise within milliseconds. If `run` has not begun, it raises when it does.
 
         Any thread may call this at any time. It must not block.
         """
@@ -124,8 +132,9 @@ class RecoveryTransport(Protocol):
     def open(self, place: Place) -> str:
         """Get ready to serve, and return a short address at which others reach this transport.
 
-        This is called once, before the process joins. Raise ConfigError if it cannot be reached
-        anywhere. Let in only callers that know the job token, or without a token only this host.
+        This is called once, before the process joins. Raise ConfigError if there is no address at
+        which the transport can be reached. Let in only callers that know the job token. If the job
+        has no token, let in only callers on this host.
         """
 
     def offer(self, snapshot: Snapshot, transfers: Sequence[Transfer]) -> None:

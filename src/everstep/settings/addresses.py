@@ -1,9 +1,9 @@
 """Parses hosts, ports and lighthouse URLs. Nothing here queries DNS or opens a connection.
 
 A request must never go to a host that the user did not mean. The system's resolver reads `29777` as
-0.0.116.81 and `010.0.0.1` as 8.0.0.1, and it looks `None` up in the search domain. So this module
-reads a bare number as a port on this machine, and accepts as a host only a proper name or a
-complete IP address.
+0.0.116.81 and `010.0.0.1` as 8.0.0.1. It takes the text `None`, which a template writes for a
+missing value, for a host's name. So this module reads a bare number as a port on this machine, and
+accepts as a host only a proper name or a complete IP address.
 """
 
 import contextlib
@@ -19,7 +19,8 @@ from everstep.settings.spelling import SHOWN_CHARS_MAX, Kind, ValueErrorWithHint
 THIS_MACHINE = "127.0.0.1"
 PORT_MAX = 65535
 PORT_DIGITS_MAX = 10
-# Docker names a container by this many hexadecimal digits, and these may all be decimal.
+# Docker's host name for a container is this many hexadecimal digits. By chance they may all be
+# from 0 to 9, and the name then looks like a number.
 CONTAINER_NAME_CHARS = 12
 # Programs and templates write these words in place of a missing value.
 WORDS_FOR_NOTHING = ("none", "null", "nil", "undefined", "false", "off")
@@ -133,6 +134,7 @@ def _lighthouse_url(text: str, default_port: int) -> str:
     name, port = address(parts.netloc)
     if port == 0:
         raise ValueErrorWithHint("give the port that the lighthouse has printed, not 0")
+    # A URL without a port, such as `https://host`, keeps its scheme's own port.
     if port is None and not has_scheme:
         port = default_port
     # An IPv6 address is not lower-cased, since an interface name after its % is case-sensitive.
@@ -149,12 +151,14 @@ def _normalized(text: str) -> str:
 
 
 def _port(digits: str) -> int:
+    """Parse the port within an address."""
     if not digits.isdecimal() or len(digits) > PORT_DIGITS_MAX or int(digits) > PORT_MAX:
         raise ValueErrorWithHint(f"a port is a number up to {PORT_MAX}")
     return int(digits)
 
 
 def _port_number(text: str) -> int:
+    """Parse a port that is a setting of its own, and so may have quotes or blanks around it."""
     port = count(text)
     if port > PORT_MAX:
         raise ValueError(text)
@@ -170,7 +174,12 @@ def _ipv6(name: str) -> str:
 
 
 def _ipv4(name: str) -> str:
-    """Accept a numeric host only if the resolver would read it as the user meant it."""
+    """Accept a numeric host only if the resolver would read it as the user meant it.
+
+    The user means decimal numbers, so both readings are compared. For `10.0.0.01` both are
+    10.0.0.1, which is returned. `010.0.0.1` is refused, since the resolver reads `010` as octal 8.
+    """
+    # `resolved` is the resolver's reading, or "" if it does not take the name for an address.
     try:
         resolved = socket.inet_ntoa(socket.inet_aton(name))
     except OSError:

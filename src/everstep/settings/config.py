@@ -1,8 +1,8 @@
 """The settings of a Manager and of a lighthouse, and the checks of their values.
 
 An argument wins over the environment, and the environment over the default. A wrong value raises a
-ConfigError that names the argument or variable, the value, and the remedy. docs/api.md explains
-every variable.
+ConfigError that names the argument or variable, the value, and the remedy. The variables are
+explained in docs/command-line.md.
 
 Apart from cli.py and a worker's start (worker_environment.py, launcher/script.py), only this module
 reads the environment. It writes only torch's NCCL variables.
@@ -29,11 +29,13 @@ from everstep.settings.receiver import Receiver
 LIGHTHOUSE_PORT = 29520
 TOKEN_BYTES_MIN = 8
 TOKEN_BYTES_MAX = 4096
-# A file in UTF-32 has four bytes for each character.
+# At most this much of a token file is read. That is twice the size of the longest token in UTF-32,
+# which has four bytes for each character.
 TOKEN_FILE_BYTES_MAX = 8 * TOKEN_BYTES_MAX
 REPLICA_GROUPS_MAX = 100_000
 GROUP_RANKS_MAX = 10_000
 WORKER_CHARS_MAX = 128
+# The default of `LighthouseSettings.crash_loop_limit`, a setting that has no effect.
 CRASH_LOOP_LIMIT = 8
 
 
@@ -77,7 +79,8 @@ class ManagerSettings:
     backend: str = "gloo"
     # This is a transport's name, or the transport itself (engine/transports.py).
     recovery_transport: object = "http"
-    # These are the TORCH_* variables as they were before Everstep set its own.
+    # These are the TORCH_* variables as they were before `manager_settings` set NCCL_VARIABLES.
+    # collectives/nccl.py looks in them for values that would end this process when a peer dies.
     nccl_environment: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
     group: GroupSettings = dataclasses.field(default_factory=GroupSettings)
     # The id by which the agent (`everstep run`) knows this process. It is empty without an agent.
@@ -215,9 +218,12 @@ class LighthouseSettings:
         return self.heartbeat_timeout_s / 4
 
 
-# These override the environment. torch's NCCL watchdog ends the process when a peer dies, unless
-# ASYNC_ERROR_HANDLING and ENABLE_MONITORING are both 0 when the process group is made. torchrun
-# sets ASYNC_ERROR_HANDLING to 1 for every job, so that value is not the user's choice.
+# Everstep sets these variables even if the environment has other values for them.
+#
+# torch has two threads that may end the process when an NCCL peer dies. ASYNC_ERROR_HANDLING=0
+# keeps the *watchdog* from doing so, and ENABLE_MONITORING=0 turns the *monitor* off. Both must be
+# set when the process group is made. An existing ASYNC_ERROR_HANDLING=1 is not taken for the user's
+# choice, since torchrun sets it for every job.
 #
 # With more ranks than RANKS_PER_ROOT (128 by default), several ranks each create an NCCL unique id.
 # Everstep distributes only rank 0's id, so it raises that threshold.
@@ -243,12 +249,15 @@ def _missing_nccl_defaults(environ: Mapping[str, str]) -> dict[str, str]:
 def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for a worker of a replica group, whose script may make NCCL groups.
 
-    The NCCL variables must be set before the script makes its first process group, for two reasons.
-    torch reads some of them only once, for that first group. And an error in one of Everstep's
-    process groups triggers the first group's NCCL monitor.
+    `manager_settings` sets the NCCL variables too. But by then the script may have made an NCCL
+    process group of its own, and that is too late for two reasons:
 
-    TORCH_NCCL_ASYNC_ERROR_HANDLING is left alone, so an error in the script's own process group may
-    still end the process, as under torchrun.
+    - torch reads some of the variables only once, for the first NCCL group of the process.
+    - Up to torch 2.14, an error in any NCCL group, including Everstep's, triggers the monitor of
+      that first group. If that monitor is on, it ends the process.
+
+    TORCH_NCCL_ASYNC_ERROR_HANDLING is not set here, so an error in the script's own process group
+    may still end the process, as under torchrun.
     """
     needed = dict(NCCL_VARIABLES)
     del needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"]
@@ -369,8 +378,8 @@ def own_group(
         size=size,
         store=store,
         hosts_store=bool(leader),
-        # The restart count cannot be part of the namespace. Each node's agent counts only its own
-        # failures, so the ranks would disagree.
+        # All ranks must compute the same namespace, so it cannot include torchrun's restart count.
+        # Each node's agent counts only its own failures, and the counts would differ.
         namespace=env.get("TORCHELASTIC_RUN_ID", ""),
     )
 
@@ -437,8 +446,8 @@ def _token_in(content: bytes) -> bytes:
     except UnicodeDecodeError:
         return content.strip()
     is_text = "".join(text.split()).isprintable()
-    # Earlier releases counted the quotes as part of the token. A token that would be too short
-    # without them keeps them, so that it stays valid.
+    # Earlier releases count the quotes as part of the token, so `"secret"` is a valid token of 8
+    # bytes there. Without its quotes it would be too short. So such a token keeps them.
     is_too_short = 0 < len(text.encode()) < TOKEN_BYTES_MIN
     needs_its_quotes = is_too_short and content.startswith((b'"', b"'"))
     if is_text and not needs_its_quotes:

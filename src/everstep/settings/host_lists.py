@@ -37,6 +37,8 @@ def _slurm_hosts(text: str) -> Iterator[str]:
 
 
 def _expanded(pattern: str) -> Iterator[str]:
+    """Expand one entry of the list: `rack[1-2]n[5,7]` gives rack1n5, rack1n7, rack2n5, rack2n7."""
+    # Split the pattern at its first pair of brackets. The recursion expands any later ones.
     found = re.fullmatch(r"([^\[]*)\[([^\]]*)\](.*)", pattern)
     if found is None:
         yield pattern
@@ -51,7 +53,10 @@ def _expanded(pattern: str) -> Iterator[str]:
 
 
 def _sibling_pods(endpoint_host: str, nodes: int) -> Iterator[str]:
-    """Derive the other pods' names from pod 0's (indexed Job, JobSet, StatefulSet, PyTorchJob)."""
+    """Derive the other pods' names from pod 0's: `train-0.svc` gives `train-1.svc` and so on.
+
+    This works for an indexed Job, a JobSet, a StatefulSet and a PyTorchJob.
+    """
     pod, dot, domain = endpoint_host.partition(".")
     if pod.endswith("-master-0"):
         # A PyTorchJob has one master pod, and numbers its other pods from worker-0 on.

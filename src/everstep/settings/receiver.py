@@ -54,9 +54,13 @@ def receiver(text: str, where: str = "--notify") -> Receiver | None:
 
 
 def _command(text: str) -> str:
-    """Return the shell command without quotes around all of it, which an env file has left over.
+    """Return the shell command, without the quotes that an env file may have left around it.
 
-    Quotes around the path of a program stay.
+    Quotes that the shell may need stay:
+
+        "mail -s job me"          loses its quotes
+        "/opt/my tools/notify"    keeps them, since its first word is a path
+        "notify" "my job"         keeps them, since they are not one pair
     """
     trimmed = spelling.trimmed(text)
     unquoted = spelling.unquoted(text)

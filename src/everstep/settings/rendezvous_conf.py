@@ -26,7 +26,8 @@ TORCH_KEYS = (
     "keep_alive_interval",
     "keep_alive_max_attempt",
 )
-# torch adds `timeout=900` to every configuration, so that value is treated as not given.
+# torch's key `timeout` is read as `join_timeout`. But torch adds `timeout=900` by itself if the
+# user gives none, so this value is ignored.
 TORCHRUN_TIMEOUT_S = 900
 # The first of these variables that is set gives the node's number.
 NUMBER_VARIABLES = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK", "SLURM_NODEID")
@@ -69,7 +70,8 @@ class RendezvousConf:
     ) -> NodeSpec:
         """Return the description that this node sends to the lighthouse.
 
-        `node_id` names the node, unless `--rdzv-conf` does, and `nonce` names its process.
+        `node_id` names the node, unless `--rdzv-conf` does, and `nonce` names its process. `nodes`
+        is the (MIN, MAX) of `--nnodes`.
 
         Raises ConfigError if `ranks` is unknown, or cannot work with the way the node was started.
         """
@@ -125,7 +127,8 @@ def scheduled(environ: Mapping[str, str]) -> NodePlacement:
             continue
         number = count_in(environ, variable)
         if variable.startswith("SLURM_") and number == 0 and slurm.tasks == 1:
-            # Every Slurm job with a single task has the number 0, so it cannot tell nodes apart.
+            # If each node is started as a single task of its own, Slurm gives all of them the
+            # number 0. So this number cannot tell the nodes apart.
             continue
         if variable == "SLURM_PROCID":
             return NodePlacement(
@@ -142,7 +145,8 @@ def _rank_policy(name: str, node: NodePlacement, nodes_max: int) -> RankPolicy:
     """Return how nodes get their ranks. `name` is the value of `--rdzv-conf ranks`, or "".
 
     With INFRASTRUCTURE the scheduler's numbers order the nodes. With PREVIOUS the surviving nodes
-    keep their ranks, and new ones fill the gaps.
+    keep their ranks, and new ones fill the gaps. A *spare* is a node that was started beyond the
+    `nodes_max` that can take part.
     """
     if not name:
         has_valid_rank = node.number is not None and node.number < nodes_max

@@ -1,8 +1,9 @@
 """Reads from Slurm's variables how Slurm has started this process.
 
-`srun` starts a *step* of one or more tasks, and numbers them from 0 in SLURM_PROCID. A batch script
-is not such a step, but it has SLURM_PROCID=0 too. So SLURM_PROCID is unique only among the tasks of
-one step, and not across steps or jobs.
+In this file a *step* is Slurm's word for one run of `srun`, and has nothing to do with training. A
+step has one or more processes, its *tasks*, which are numbered from 0 in SLURM_PROCID. A batch
+script is not such a step, but it has SLURM_PROCID=0 too. So SLURM_PROCID is unique only among the
+tasks of one step, and not across steps or jobs.
 """
 
 import dataclasses

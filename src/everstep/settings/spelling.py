@@ -104,7 +104,11 @@ def unquoted(text: str) -> str:
 
 
 def name(text: str) -> str:
-    """Return a name. Quotes are kept, since a job may already be stored under the quoted name."""
+    """Return a name, such as a job's id, without the blanks around it.
+
+    Quotes stay, with a warning. A job may already be stored under the name with its quotes, and
+    would not be found without them.
+    """
     found = trimmed(text)
     if unquoted(found) != found:
         log.warning(
@@ -194,6 +198,7 @@ def number(text: str) -> float:
 def seconds(text: str) -> float:
     """Read a time, 0 or more: a number of seconds, or numbers with units, as in `1m30s`."""
     cleaned = word(text)
+    # `1:30` is ambiguous: it could mean 90 seconds or 90 minutes. `1:30:00` is clear.
     if clock := re.fullmatch(r"(\d+):(\d\d)", cleaned):
         first, second = clock.groups()
         raise ValueErrorWithHint(f"write {first}m{second}s or {first}h{second}m")
@@ -249,13 +254,15 @@ def items(text: str) -> tuple[str, ...]:
 
 def pairs(text: str, separator: str) -> dict[str, str]:
     """Read `NAME=VALUE,NAME=VALUE`, with `separator` in place of `=`. Names must be unique."""
-    # Split at a comma that has no digit before it, or no decimals after it. So the decimal comma in
-    # `timeout=0,5s` stays. Decimals are digits and perhaps a unit, up to the next comma or the end.
+    # Split at every comma but a decimal one, so `a=0,5s,b=2` gives `a=0,5s` and `b=2`. A comma is
+    # decimal if a digit precedes it, and if all that follows, up to the next comma or the end, is
+    # digits and perhaps a unit.
     decimals_and_unit = r"\d+ ?[a-z]*\s*(?:,|$)"
     parts = re.split(rf"(?<!\d),|,(?!{decimals_and_unit})", unquoted(text))
     found: dict[str, str] = {}
     for part in filter(str.strip, parts):
-        # Split at the first "=", since a value may have one, or at the last ":", since a name may.
+        # A value may contain "=", so that separator is taken where it first occurs. A name may
+        # contain ":", so that separator is taken where it last occurs.
         pair_name, has_separator, value = (
             part.partition(separator) if separator == "=" else part.rpartition(separator)
         )
@@ -271,6 +278,8 @@ def listed(expected: str, read: Callable[[str], T]) -> Kind[T]:
     return Kind(expected, read, read_list=lambda written: read(",".join(written)))
 
 
+# The first four kinds differ in what they change. VERBATIM changes nothing. NAME strips blanks,
+# BARE also strips quotes, and WORD also turns the text into lower case.
 VERBATIM = Kind("one text", str)
 NAME = Kind("one text", name)
 BARE = Kind("one text", unquoted)

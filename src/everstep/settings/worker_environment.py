@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 # These variables tell a process its place among the ranks.
 _RANK_VARIABLES = ("RANK", "WORLD_SIZE")
 
+# These variables, and all with the prefixes below, tie a worker to its job (see `without_job`).
 _JOB_VARIABLES = (
     "RANK",
     "LOCAL_RANK",
@@ -54,11 +55,12 @@ def agent_folder() -> str:
 
 
 def show_once_steps_file() -> str:
-    """Return the path of this worker's progress file (monitor/steps_file.py).
+    """Return the path of this worker's steps file if a traceback is to be shown once, or else "".
 
-    Return "" unless the agent wants repeated tracebacks hidden.
+    Before their first step, all workers tend to fail with the same exception. EVERSTEP_SHOW_ONCE=1
+    asks that only one of them prints it (monitor/agent_notes.py). The steps file tells whether this
+    worker has made a step yet (monitor/steps_file.py).
     """
-    # Tracebacks are hidden only before the worker's first step, and this file shows its steps.
     is_wanted = os.environ.get("EVERSTEP_SHOW_ONCE") == "1"
     return os.environ.get("EVERSTEP_STEPS_FILE", "") if is_wanted else ""
 

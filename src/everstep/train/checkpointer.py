@@ -42,7 +42,7 @@ TIMEOUT_MAX_S = 1e6
 # The size counts because some file systems upload a whole file only when it is closed.
 TIMEOUT_BASE_S = 60.0
 TIMEOUT_BYTES_PER_S = 10e6
-# The default timeout doubles after each save that times out, at most this often.
+# The default timeout doubles after each save that times out, up to this many times in a row.
 TIMEOUT_DOUBLINGS_MAX = 4
 # A warning is logged when a checkpoint that is due has waited this long for the previous one.
 WARN_OVERDUE_S = 10.0
@@ -121,11 +121,13 @@ class Checkpointer(Checkpoints):
         self._warned_folders: set[str] = set()
         # When the last checkpoint was due, whoever wrote it.
         self._last_due_at = time.monotonic()
-        # If a checkpoint is due but delayed, such as by the previous save: when it became due.
+        # When the checkpoint that is due became due, or None if none is. A checkpoint stays due
+        # over several steps if the previous save still runs.
         self._overdue_since: float | None = None
         # The last committed step, if this group is the one that writes checkpoints. Otherwise None.
         self._step_to_save: int | None = None
-        # The step that was saved last, or that the job has resumed from.
+        # The step of the save that was begun last, even if it has failed. After a resume it is the
+        # step of the checkpoint.
         self._saved_step: int | None = None
         self._latest_save: BackgroundSave | None = None
         self._timeouts_in_a_row = 0
@@ -144,6 +146,10 @@ class Checkpointer(Checkpoints):
     # ---- the start
 
     def open(self, rank: int, ranks: int) -> None:
+        """Check that the folder is writable, and that all ranks of this group see the same one.
+
+        Rank 0 writes an empty file, the *probe*, and the other ranks look for it.
+        """
         self._rank, self._ranks = rank, ranks
         self._storage.open()
         start_id = secrets.token_hex(8)
@@ -172,8 +178,9 @@ class Checkpointer(Checkpoints):
             if is_full(error.__cause__):
                 log.warning("the storage is full: %s", error)
                 return False
-            # An outage is temporary, so StorageFailed lets `everstep run` restart this group.
-            # A restart cannot fix a wrong folder, which raises a plain ConfigError.
+            # The type of the error decides whether `everstep run` restarts this group. An outage
+            # may pass, so it raises StorageFailed, which allows a restart. A restart cannot fix a
+            # wrong folder, so that raises a plain ConfigError.
             is_wrong_folder = isinstance(error.__cause__, _WRONG_FOLDER_ERRORS)
             error_type = ConfigError if is_wrong_folder else StorageFailed
             raise error_type(
@@ -221,7 +228,8 @@ class Checkpointer(Checkpoints):
             lineage.step if is_expected else None,
         )
         if resumed is None:
-            # `saved_job` is the job's name in its checkpoints. Later starts inherit it from them.
+            # `saved_job` is the job's name in its checkpoints. A job without a checkpoint is named
+            # after this history. Later starts inherit the name from the checkpoint that they read.
             self.saved_job = ownership.history
             self._warn_on_rank_0(
                 "the job begins at step %d: %s has no checkpoint", lineage.step, self._storage.url
@@ -322,6 +330,7 @@ class Checkpointer(Checkpoints):
             self._overdue_since = time.monotonic()
         if self._overdue_since is None:
             return False
+        # A checkpoint is due. But while the previous save runs, it is put off to a later step.
         if self._latest_save is None or self._latest_save.is_over:
             return True
         if time.monotonic() - self._overdue_since >= WARN_OVERDUE_S:
@@ -340,8 +349,9 @@ class Checkpointer(Checkpoints):
     def save(self, state: Mapping[str, object]) -> None:
         self.is_asked_for = False
         if self._is_unsaved:
-            # This rank's part of the previous save may still run. Cancelling it is safe: rank 0
-            # asks for a new checkpoint only after that save has completed or failed.
+            # Rank 0 decides when a checkpoint is due, and does so only after the previous save has
+            # completed or failed there. On another rank that save may still run, for example
+            # because its storage hangs. Nobody waits for it any more, so cancel it.
             if self._latest_save is not None:
                 self._latest_save.cancel()
             with _not_a_hang():
@@ -358,10 +368,10 @@ class Checkpointer(Checkpoints):
             self._report_outcome(self._step_to_save)
 
     def _report_outcome(self, last_step: int) -> None:
-        """Tell `everstep run` whether the last step is saved. If not, `everstep run` will fail.
+        """Tell `everstep run` whether the last step is saved. If not, `everstep run` exits with 1.
 
         Nothing is raised here, since the script may still save its model after the `with` block.
-        Without `everstep run`, the failure is repeated when the process exits.
+        Without `everstep run`, the failure is printed once more when the process exits.
         """
         if self._latest_save is not None:
             why = self._latest_save.failure
@@ -377,6 +387,7 @@ class Checkpointer(Checkpoints):
 
     @property
     def _is_unsaved(self) -> bool:
+        """Whether this group writes the checkpoints, and has begun no save of the last step."""
         return self._step_to_save is not None and self._step_to_save != self._saved_step
 
     def _begin_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
@@ -429,12 +440,14 @@ def _check_duration(name: str, value: object, maximum: float) -> None:
 @contextlib.contextmanager
 def _not_a_hang() -> Iterator[None]:
     """Tell the rank monitor that the block has its own timeout, and must not count as a hang."""
-    # `here` reports this process's progress to the monitor. `is_judged` says that another timeout
-    # already judges the section, so the monitor applies no learned time limit to it.
+    # The rank monitor is the part of the agent that detects hangs, and `here` reports this
+    # process's progress to it. Normally it learns how long each *section* of the code may take.
+    # `is_judged` exempts this section from such a limit.
     here.describe(SECTION, is_judged=True)
     try:
         with here.section(SECTION):
             yield
     finally:
-        # Otherwise the monitor would measure the time outside of all sections from this moment.
+        # The monitor can also limit the time outside of all sections, counted from the end of the
+        # last one. The end of this section must not start that clock.
         here.mark_unused((SECTION,))

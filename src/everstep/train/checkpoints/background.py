@@ -31,7 +31,12 @@ class BackgroundSave:
         on_complete: Callable[[float], None],
         on_failure: Callable[[float, str], None],
     ) -> None:
-        """Both callbacks get the time at which the save began, and `on_failure` also the reason."""
+        """Prepare to write `copy` as the checkpoint of `step`. `job` is the job's name in it.
+
+        `previous` is an earlier save that still runs, if any. `is_last` is True for the save with
+        which the job ends. Both callbacks get the time at which the save began, and `on_failure`
+        also the reason.
+        """
         self.has_timed_out = False
         # The reason why the checkpoint was not written, or "".
         self.failure = ""
@@ -44,6 +49,8 @@ class BackgroundSave:
         self._on_complete = on_complete
         self._on_failure = on_failure
         self._started_at = time.monotonic()
+        # Rank 0 sets this once the checkpoint is written. The save then goes on to delete old
+        # checkpoints, and an error or a timeout during that is not a failure of the checkpoint.
         self._is_complete = False
         self._has_warned_late = False
         self._progress = Progress()
@@ -88,6 +95,7 @@ class BackgroundSave:
                 self._lead()
             else:
                 self._saving.follow()
+                # The job's end waits only for the latest save, so it must outlast the previous one.
                 self._wait_for_previous()
         except GivenUp:
             # The save was cancelled, or it has timed out and `_on_timeout` reports that.
@@ -113,7 +121,8 @@ class BackgroundSave:
     def _wait_for_previous(self) -> None:
         """Wait for the previous save, which may still run when the job's last save begins.
 
-        The wait counts as progress, since the previous save has its own timeout.
+        The wait counts as progress, so this save does not time out meanwhile. The wait still
+        ends, since the previous save has its own timeout.
         """
         previous, self._previous = self._previous, None
         while previous is not None and not previous.wait(min(_POLL_S, self._timeout_s / 10)):

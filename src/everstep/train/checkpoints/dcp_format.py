@@ -36,8 +36,11 @@ from everstep.train.checkpoints.files import Entry, Part, Receipt, Shard
 # The keys that lead to a value in the state. Positions in lists are integers.
 KeyPath = tuple[str | int, ...]
 
+# At most this many bytes go to the file in one call.
 _BLOCK_BYTES = 8 << 20
+# Pieces below this size are collected in a buffer, and written together.
 _SMALL_BYTES = 1 << 20
+# This marks a `.metadata` as written by this module (see `is_of_earlier_release`).
 _SAVE_ID_PREFIX = "written-with-digests-by-"
 
 # ---- writing
@@ -58,8 +61,9 @@ def leaves(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, object]
 def _is_flattened(items: Sequence[object]) -> bool:
     """Return whether `leaves` descends into this list or tuple.
 
-    For a tuple, it does only if there is a tensor at any depth. For a list, it also does if an item
-    is a mapping, or is itself flattened.
+    It does if there is a tensor at any depth. For a list, it also does if an item is a mapping, or
+    is itself flattened. So `[1, 2]` and `({"lr": 1},)` are leaves, while `[{"lr": 1}]` and
+    `(1, [tensor])` are flattened.
     """
     is_list = isinstance(items, list)
     if is_list and any(isinstance(item, Mapping) for item in items):
@@ -90,7 +94,7 @@ def serialized(value: object) -> bytes:
 class PartWriter:
     """Appends parts to a data file, in large blocks. Call `finish` after the last one.
 
-    `on_progress` is called with the number of bytes that were just written, which may be 0.
+    `on_progress` is called with the size of each block that is written, and with 0 after each part.
     """
 
     def __init__(self, file: BinaryIO, on_progress: Callable[[int], None]) -> None:
@@ -98,8 +102,8 @@ class PartWriter:
         self._on_progress = on_progress
         self._size = 0
         self._digest = xxhash.xxh3_64()
-        # torch writes a tensor in dozens of small pieces. They are buffered here, since each call
-        # to a storage may fail.
+        # torch writes a tensor in dozens of small pieces. They are collected here to make fewer
+        # calls to the storage, since each call may fail.
         self._small_pieces = bytearray()
         self._error: Exception | None = None
 
@@ -117,7 +121,7 @@ class PartWriter:
         return Part(offset, self._size - offset, self._digest.hexdigest())
 
     def finish(self) -> None:
-        """Write the small pieces that have been held back. More data may be added afterwards."""
+        """Write the small pieces that are still in the buffer. This does not close the file."""
         self._write_small_pieces()
 
     def write(self, data: bytes | memoryview) -> int:
@@ -163,8 +167,11 @@ class PartWriter:
 def metadata_of(receipts: Sequence[Receipt], paths: Mapping[str, KeyPath], writer: str) -> bytes:
     """Make the contents of `.metadata`. Raises ConfigError if the ranks' shards do not add up.
 
-    Each receipt lists the parts that one rank has written to its data file.
+    Each receipt lists the parts that one rank has written to its data file. `paths` maps a value's
+    flat name to its keys in the nested state. `writer` is the id of the writing group (files.py).
     """
+    # `values` describes each value by its name. `places` says in which file each part lies, and
+    # where. If several ranks have written the same shard, only the first one's part is listed.
     values: dict[str, Any] = {}
     places: dict[MetadataIndex, object] = {}
     digests: dict[MetadataIndex, str] = {}
@@ -226,7 +233,7 @@ def parse_metadata(data: bytes) -> Metadata:
 def is_of_earlier_release(metadata: bytes) -> bool:
     """Return whether an earlier release of Everstep has written this `.metadata`.
 
-    Those releases used torch's own writer, so their files lack _SAVE_ID_PREFIX. The bytes are
+    Those releases use torch's own writer, so their files lack _SAVE_ID_PREFIX. The bytes are
     searched and not unpickled, since they may be damaged.
     """
     return _SAVE_ID_PREFIX.encode() not in metadata
@@ -248,6 +255,8 @@ class TensorLoader:
             self.needed_parts.setdefault(item.storage_index, []).append(item)
 
     def fill(self, index: MetadataIndex, data: bytes) -> None:
+        """Copy the slices that this rank needs from one part into its tensors."""
+        # If the checkpoint was sharded in another way, a slice may be smaller than the saved box.
         saved = parse_part(data)
         for item in self.needed_parts[index]:
             box = saved

@@ -8,9 +8,15 @@
         everstep-WRITER.rank1.json  a Receipt: what rank 1 has written; exists only during the save
         damaged.txt                 left by a job that found this checkpoint damaged
 
-WRITER is an id of the replica group that writes. It changes when the group restarts, and when the
-job begins again at step 0 or from a checkpoint. No writer overwrites another's data: if the folder
-already has data, the new writer's files are called `__0_0.WRITER.distcp`.
+Three ids say who has written a checkpoint, from the longest-lived to the shortest:
+
+- The *job's name* stays the same over all starts, since a job that resumes from a checkpoint
+  inherits the name in it. By this name a job knows which checkpoints it may delete (pruning.py).
+- The *history* changes whenever the job begins again, at step 0 or from a checkpoint. One history
+  at a time owns the folder (ownership.py).
+- WRITER stands for the replica group that writes. It changes with the history, and also when that
+  group restarts. No writer overwrites another's data: if the step's folder already has data, the
+  new writer's files are called `__0_0.WRITER.distcp`.
 """
 
 import re
@@ -27,7 +33,8 @@ VERSION = 1
 
 METADATA = ".metadata"
 DAMAGE_NOTE = "damaged.txt"
-# The job name of a checkpoint without a Proof. A job that resumes from it inherits this name.
+# Earlier releases write no Proof, so their checkpoints name no job. They count as having this job
+# name, and a job that resumes from one inherits it.
 EARLIER_RELEASE = "earlier-release"
 
 _STEP = re.compile(r"step-(0|[1-9][0-9]*)")

@@ -7,8 +7,9 @@ a new history always takes the folder over. If the former owner still runs, it n
 before its next write or deletion, and saves into a subfolder `job-HISTORY` from then on.
 
 A history claims the folder with an empty file, `.owner-NUMBER-HISTORY-TIME`, which fits even on a
-full disk. The highest NUMBER wins, and the higher HISTORY breaks a tie. No claim overwrites
-another, so two jobs that start at the same moment still agree on one owner.
+full disk. NUMBER is one above the highest in the folder, and HISTORY is a hash of the history's
+name. The highest NUMBER wins, and the higher HISTORY breaks a tie. No claim overwrites another, so
+two jobs that start at the same moment still agree on one owner.
 """
 
 import dataclasses
@@ -19,7 +20,8 @@ from collections.abc import Iterable
 
 from everstep.train.checkpoints.storage import Storage
 
-# A new owner keeps this many of the earlier claims, and deletes the older ones.
+# A new owner keeps this many of the earlier claims, and deletes the older ones. A former owner that
+# still runs can then find its own claim below a newer one, and so knows that it was displaced.
 CLAIMS_KEPT = 8
 
 _CLAIM = re.compile(r"\.owner-([0-9]+)-([0-9a-f]+)-([0-9]{1,11})")
@@ -61,6 +63,8 @@ class Ownership:
         self._is_first_rank = is_first_rank
         # This history has claimed the folder. It stays True even if the claim's file is deleted.
         self._has_claimed = False
+        # Another history has taken the folder over, so this one saves into `fallback_subfolder`.
+        # It never goes back to the folder itself.
         self._is_displaced = False
         # The subfolders that need no warning: they existed at the start, or were already logged.
         self._known_subfolders: set[str] = set()
@@ -87,7 +91,11 @@ class Ownership:
             self._storage.delete(old.name)
 
     def current_subfolder(self) -> str:
-        """Return where this history may write and delete: "" for the folder, or its subfolder."""
+        """Return where this history may write and delete: "" for the folder, or its subfolder.
+
+        This reads the claims again, to notice a takeover. On rank 0 it also makes this history's
+        claim if that is missing.
+        """
         if self._is_displaced:
             return self.fallback_subfolder
         names = self._storage.list()
@@ -97,13 +105,14 @@ class Ownership:
         is_claim_listed = any(other.history == self.history for other in claims)
         has_claimed = self._has_claimed or is_claim_listed
         is_taken = has_claimed and owner is not None and owner.history != self.history
+        # If the subfolder exists, another process of this history has already noticed a takeover.
         if is_taken or self.fallback_subfolder in names:
             self._is_displaced = True
             self._warn_displaced(owner)
             return self.fallback_subfolder
         if self._is_first_rank and (owner is None or not has_claimed):
-            # The claim failed at the start, somebody has emptied the folder, or the group that
-            # began the history uses a different folder.
+            # This history has no claim here. Writing it may have failed at the start, somebody may
+            # have emptied the folder, or the group that began the history may use another folder.
             self.claim()
         self._has_claimed |= is_claim_listed
         self._warn_of_new_subfolders(subfolders_among(names))

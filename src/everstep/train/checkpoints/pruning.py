@@ -1,9 +1,11 @@
 """Deletes old checkpoints: all but the newest `keep`, and more when the disk is full.
 
-A complete checkpoint is deleted only if this job wrote it, in this start or an earlier one. It
-stays if it is damaged, of a newer version, or of unknown origin. So does any file that a user has
-added. An unfinished save is deleted if it is this job's, or if it is older than all checkpoints
-that are kept. Any error of the storage ends the pruning at once.
+- A complete checkpoint is deleted only if this job wrote it, in this start or an earlier one. It
+  stays if it is damaged, of a newer version, or of unknown origin.
+- An unfinished save is deleted if it is this job's. Any other unfinished save is deleted only if
+  this job has `keep` complete checkpoints of later steps.
+- A file that a user has added is never deleted.
+- Any error of the storage ends the pruning at once.
 
 `subfolder` is where the job saves, or "" for the folder itself (ownership.py). `job` is the job's
 name, which it writes into each of its checkpoints (files.py).
@@ -24,10 +26,15 @@ log = logging.getLogger("everstep")
 
 
 class _Kind(enum.Enum):
+    """What a `step-N` folder holds, which decides whether it may be deleted."""
+
+    # This job has completed the checkpoint.
     OWN = enum.auto()
+    # Only this job has written here, and the checkpoint is not complete.
     OWN_UNFINISHED = enum.auto()
     # The checkpoint was never completed. Another job began it, or no file in it names a job.
     UNFINISHED = enum.auto()
+    # The checkpoint is never deleted: it is another job's, damaged, or unreadable for this version.
     PROTECTED = enum.auto()
 
 
@@ -40,6 +47,7 @@ class Pruner:
         self._keep = keep
         # A cache of the folders of this job's complete checkpoints, for speed with a large `keep`.
         self._own_folders: set[str] = set()
+        # `warn_of_other_jobs` has examined these steps already, and does not warn of them again.
         self._checked_later_steps: set[int] = set()
 
     def prune(self, subfolder: str, newest: int, job: str, on_progress: Callable[[], None]) -> None:
@@ -84,7 +92,11 @@ class Pruner:
     def make_room(
         self, subfolder: str, step: int, job: str, on_progress: Callable[[], None]
     ) -> bool:
-        """Delete one of this job's checkpoints before `step`. Return whether one was deleted."""
+        """Delete one of this job's checkpoints before `step`. Return whether one was deleted.
+
+        This is called when the storage is full. An unfinished save goes first. After that comes the
+        oldest complete checkpoint, but never the last undamaged one.
+        """
         checkpoints = [
             Checkpoint.at(self._storage, subfolder, older)
             for older in self._steps(subfolder, up_to=step - 1)
@@ -121,9 +133,9 @@ class Pruner:
         self._own_folders.discard(checkpoint.folder)
         names = [name for name in checkpoint.sizes if files.is_checkpoint_file(name)]
         intents = files.intents_among(names)
-        # Delete `.metadata`, then the data, then the JSON files, and last of those the intents,
-        # which announce a save. If the process is killed midway, the remaining files must not look
-        # like a complete checkpoint, and must still name their job.
+        # The process may be killed midway, so the order matters. `.metadata` goes first, so that
+        # what remains does not look like a complete checkpoint. Then comes the data. The JSON files
+        # go last, and the Intents last among them, so that what remains still names its job.
         names.sort(key=lambda name: (name != METADATA, name.endswith(".json"), name in intents))
         for name in names:
             on_progress()
@@ -140,13 +152,16 @@ def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
     try:
         jobs = checkpoint.jobs()
     except StorageFailed:
+        # StorageFailed is a ConfigError. But it says nothing about the checkpoint, so it must not
+        # be caught below.
         raise
     except (Damaged, ConfigError):
         return _Kind.PROTECTED
     if jobs == {job}:
         return _Kind.OWN if checkpoint.is_complete else _Kind.OWN_UNFINISHED
     if checkpoint.is_complete and job in jobs:
-        # This job has completed what another one had begun, or the other way round.
+        # This job and another one have both written into this step's folder. The checkpoint belongs
+        # to the job whose Proof matches `.metadata`.
         proof = _proof_of(checkpoint)
         return _Kind.OWN if proof is not None and proof.job == job else _Kind.PROTECTED
     # Unlike `is_complete`, `was_completed` also holds for a checkpoint that has lost `.metadata`.

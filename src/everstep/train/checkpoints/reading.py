@@ -6,7 +6,7 @@ when that save is complete.
 
 Three kinds of errors are kept strictly apart:
 
-- StorageFailed: the storage did not answer.
+- StorageFailed: the storage did not answer. It is a subclass of ConfigError, so catch it first.
 - ConfigError: this version of Everstep, or this script, cannot use the checkpoint.
 - Damaged: the files are not what was written.
 """
@@ -24,7 +24,8 @@ from everstep.train.checkpoints import dcp_format, files, tree
 from everstep.train.checkpoints.files import METADATA, Damaged, Intent, Proof
 from everstep.train.checkpoints.storage import GivenUp, Storage, StorageFailed
 
-# Parts that lie side by side are read in one request, up to this size.
+# A *part* is the bytes of one value or shard in a data file. Parts that lie side by side are read
+# in one request, up to this size.
 _REQUEST_BYTES = 32 << 20
 # Bytes may also be corrupted in transit. So damage counts only after this many bad reads in a row.
 _READ_TRIES = 3
@@ -59,6 +60,8 @@ class Checkpoint:
     @property
     def was_completed(self) -> bool:
         """Whether the checkpoint was ever completed, even if it has lost its `.metadata` since."""
+        # A save writes its Proof before `.metadata`, and deletes its Intent after `.metadata`. So a
+        # Proof with an Intent may be an unfinished save, but a Proof without one is not.
         has_proof = bool(files.proofs_among(self.sizes))
         return self.is_complete or (has_proof and not files.intents_among(self.sizes))
 
@@ -74,8 +77,9 @@ class Checkpoint:
 
     def forget_damage(self) -> None:
         """Delete DAMAGE_NOTE after a successful read, since somebody has repaired the files."""
-        # Each writer leaves a Proof. If a later writer has saved this step again, the read has
-        # covered only its files. The note must then stay, to protect the damaged ones.
+        # Suppose that a job found this checkpoint damaged, resumed from an older one, and saved
+        # this step again. The folder then has two Proofs, and two sets of data files. The read has
+        # covered only the new set, so the note must stay, to protect the damaged set.
         was_saved_again = len(files.proofs_among(self.sizes)) > 1
         if self.is_noted_as_damaged and not was_saved_again:
             with contextlib.suppress(StorageFailed):
@@ -90,7 +94,8 @@ class Checkpoint:
         for name in files.intents_among(self.sizes):
             jobs.add(files.decode(self._read(name), Intent, f"{self.url}/{name}").job)
         if self.is_complete and not jobs:
-            # The result is not needed. The call raises ConfigError if another tool wrote the files.
+            # Either an earlier release or another tool wrote these files. Only Everstep writes a
+            # manifest, so reading it raises ConfigError in the second case.
             _retrying(lambda: self._manifest(0))
             jobs.add(files.EARLIER_RELEASE)
         return jobs
@@ -110,7 +115,9 @@ class Checkpoint:
             loader = dcp_format.TensorLoader(tensors, metadata)
         wanted = set(loader.needed_parts)
         if rank == 0 and self.proof is not None:
-            # Verify the non-tensor values too. Only other tools use them, and they verify nothing.
+            # Values other than tensors are stored twice: in the manifest, from which Everstep takes
+            # them, and as parts of their own, for tools such as torch's `load`. Those tools verify
+            # nothing, so read these parts too, only to verify their digests.
             wanted |= {
                 MetadataIndex(name)
                 for name, value in metadata.state_dict_metadata.items()
@@ -157,7 +164,8 @@ class Checkpoint:
         places = self._index.metadata.storage_data
         index = MetadataIndex(tree.tree_name(rank))
         if index not in places:
-            # The checkpoint has no manifest for this rank, so use that of rank 0.
+            # The checkpoint has no manifest for this rank, for example because a group of fewer
+            # ranks has saved it. So use that of rank 0.
             index = MetadataIndex(tree.tree_name(0))
         if index not in places:
             raise ConfigError(
@@ -187,6 +195,7 @@ class Checkpoint:
             yield from _retrying(functools.partial(self._fetch, request))
 
     def _fetch(self, request: list[MetadataIndex]) -> list[tuple[MetadataIndex, bytes]]:
+        """Read adjacent parts of one file at once, and verify them if there is a Proof."""
         places = [self._index.metadata.storage_data[index] for index in request]
         name, start = places[0].relative_path, places[0].offset
         end = places[-1].offset + places[-1].length
@@ -223,7 +232,9 @@ class Checkpoint:
     def _parsing(self, what: str, is_verified: bool | None = None) -> Iterator[None]:
         """Turn an error from parsing into Damaged, or into ConfigError if the digest was verified.
 
-        With a correct digest the fault lies in this process: too little memory, or an older torch.
+        If the digest was correct, the bytes are what was written. The fault then lies in this
+        process, which may have too little memory or an older torch. `what` names the parsed thing
+        in the message. By default `is_verified` is True if the checkpoint has a Proof.
         """
         if is_verified is None:
             is_verified = self.proof is not None
