@@ -43,7 +43,11 @@ def _patch_planner(planner: Any, marker_key: str) -> None:
 
 
 def _drop_unsaved(state: object, prefix: str, saved: Collection[str], marker_key: str) -> None:
-    """Walk the state as torch does, which names each value by its path: `manager.step`."""
+    """Find Everstep's dicts within `state`, and delete from them the keys that were not saved.
+
+    `saved` has the names in the checkpoint. torch names each value by its path, such as
+    "manager.step". `prefix` is the path of `state` itself, such as "manager.".
+    """
     if isinstance(state, dict) and marker_key in state:
         is_saved = {key: _is_saved(f"{prefix}{key}", saved) for key in state}
         # If the checkpoint has nothing of this state, torch is right to refuse it.

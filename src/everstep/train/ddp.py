@@ -85,12 +85,14 @@ class DistributedDataParallel(torch.nn.Module):
         self._has_buffers = bool(len(self._reducer.buffers.all))
         self._save_state: Callable[[], dict[str, Any]] = module.state_dict
         self._load_state: Callable[[dict[str, Any]], None] = partial(load_module_state, module)
+        # FSDP1 has flattened this module. Each rank then saves and loads only its own shards.
         if flat_parameters(module):
             flat = FlatState(module)
             self._save_state = flat.state_dict
             self._load_state = flat.load_state_dict
         engine.register(name, self._save_state, self._load)
-        # The part "trained" records which parameters require a gradient.
+        # Joiners take over two more things: "NAME.buffers" has the buffers, and "NAME.trained" says
+        # which parameters require a gradient.
         for suffix, part in (("buffers", self._reducer.buffers.all), ("trained", self._reducer)):
             engine.register(f"{name}.{suffix}", part.state_dict, part.load_state_dict)
         engine.modules.add(name, self._reducer)
@@ -148,20 +150,26 @@ class DistributedDataParallel(torch.nn.Module):
         raise ConfigError("leave register_comm_hook() out: Everstep sends gradients as they are")
 
     def _load(self, state: dict[str, Any]) -> None:
-        """Load the job's state into the module, unless the state lacks keys that the module has."""
+        """Load the job's state, which comes from another group or a checkpoint, into the module.
+
+        The keys may differ, because the job's script has changed its module during training, and
+        this group's script has not reached that change yet. Nothing is loaded if the module has a
+        key that `state` lacks. Keys that only `state` has are loaded later.
+        """
         local_state = self._save_state()
         has_missing_keys = bool(local_state.keys() - state)
         differing_keys = state.keys() ^ local_state.keys()
         self._reducer.differing = sorted(differing_keys) if has_missing_keys else []
         if has_missing_keys:
-            # The script may be about to change the module, such as by pruning. The next forward
-            # pass loads the state again.
+            # The script may be about to change the module, such as by pruning. So the next forward
+            # pass calls `_load` again, and reports the keys in `differing` if they still differ.
             return
         # `copy.copy` keeps the `_metadata` attribute that torch sets on a state_dict.
         state = copy.copy(state)
         # Set aside the entries that the module lacks. They are loaded once the script creates them.
         late_keys = state.keys() - local_state
         self._reducer.late_entries.expect({key: state.pop(key) for key in late_keys})
+        # Some entries keep this group's own values, so those replace the job's before the load.
         state.update(self._own_initial_values())
         state.update(self._resized_buffers(local_state, state))
         self._load_state(state)
@@ -174,8 +182,8 @@ class DistributedDataParallel(torch.nn.Module):
     ) -> dict[str, Any]:
         """Return this group's buffers whose shape differs from the job's, such as a cached mask.
 
-        The group keeps such buffers only while it is still joining with `join="run_along"`. At any
-        other time the result is empty.
+        torch refuses to load a tensor of another shape. While the group runs along, it keeps its
+        own buffer instead. At any other time the result is empty.
         """
         if not self._engine.runs_along_now:
             return {}

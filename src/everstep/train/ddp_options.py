@@ -29,7 +29,8 @@ _IGNORED = (
     "check_reduction",
 )
 _SUPPORTED = ("broadcast_buffers", "forward_sync_buffers", "init_sync", "device_ids")
-# Maps each option to its remedy. It is accepted if its value is None or a group of all members.
+# These options raise ConfigError, with the remedy that is given here. Only two values are accepted:
+# None, and a process group for which `_spans_all_members` is True.
 _REFUSED = {
     "mixed_precision": "leave it out, and run the forward pass within torch.autocast(...)",
     "device_mesh": "leave it out. The gradients are averaged over all replica groups",
@@ -70,7 +71,8 @@ def parse_options(options: Mapping[str, Any], module: torch.nn.Module) -> DdpOpt
         shares_buffers = bool(older)
     else:
         shares_buffers = True
-    # Only the older option, when it counts, also turns off the initial broadcast of the buffers.
+    # `broadcast_buffers=False` also turns off the broadcast of the buffers before the first step.
+    # `forward_sync_buffers=False` does not.
     skips_initial_buffers = newer is None and not shares_buffers
     init_sync = bool(options.get("init_sync", True))
     return DdpOptions(

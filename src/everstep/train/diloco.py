@@ -94,13 +94,16 @@ class DiLoCo:
         self._engine = engine
         self._name = name
         self._optimizer = optimizer
+        # If this group has several ranks that each hold a copy of the module, `_group_gradients`
+        # averages their gradients in every inner step. `_before_forward` finds that out, once.
         self._has_looked_for_copies = False
         self._group_gradients: CopiedGradients | None = None
         self._delay = delay
         self._alpha = alpha
         # The number of inner steps since the last average.
         self.inner_steps = 0
-        # Until the first step the script may load other weights into the module.
+        # Until the first step the script may load other weights into the module. While this is
+        # True, `_init_agreed` therefore copies the module's weights into the agreed ones again.
         self._is_before_first_step = True
         self._local = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._agreed = torch.nn.ParameterList(
@@ -114,8 +117,9 @@ class DiLoCo:
         # The first forward pass joins the job, and takes its state over.
         start_step_hook = BeforeForward(weakref.ref(engine), self._before_forward, module)
         module.register_forward_pre_hook(start_step_hook, prepend=True)
-        # Registering a bound `state_dict` method makes the groups compare that object's weights.
-        # The lambdas prevent this, since the groups' own weights are meant to differ.
+        # The lambdas around `state_dict` are needed. Given the bound method itself, the Manager
+        # would find its object, and check that all groups have the same weights in it. But the
+        # groups' local weights are meant to differ.
         manager.register_state_dict_fn(
             f"{name}.model", module.load_state_dict, lambda: module.state_dict()
         )
@@ -150,6 +154,7 @@ class DiLoCo:
             self._group_gradients.gather()
 
     def _before_forward(self) -> None:
+        """Begin the job's step. On the first call, also set up the averaging within this group."""
         self._engine.start_step()
         if self._has_looked_for_copies:
             return
@@ -165,8 +170,11 @@ class DiLoCo:
     def note_step(self) -> StepResult | None:
         """Do what `step` does after the optimizer's step, if the script makes that step itself."""
         self.inner_steps += 1
-        # The job's step counts the committed averages, so each of them moves on to a new fragment.
+        # The job's step is the number of committed averages. So the fragments take turns, and a
+        # fragment whose average has aborted is averaged again next time.
         fragment = self._fragments[self._engine.current_step() % len(self._fragments)]
+        # With an interval of 100 and a delay of 5, the average begins after inner step 95. It runs
+        # in the background, and is applied after inner step 100.
         is_send_due = self.inner_steps == self.interval - self._delay
         if is_send_due:
             fragment.send(self._engine)
@@ -176,6 +184,7 @@ class DiLoCo:
         # The groups vote on whether this average commits.
         decision = self._engine.decide()
         if decision.committed:
+            # This moves only the fragment's agreed weights, since the others have no gradient.
             self.outer_optimizer.step()
             fragment.update_local(self._alpha)
         self.outer_optimizer.zero_grad()
@@ -225,6 +234,7 @@ class LocalSGD(DiLoCo):
 
 def plain_average(parameters: Parameters) -> torch.optim.Optimizer:
     """Return an outer optimizer whose step sets the agreed weights to the groups' average."""
+    # The gradient is `agreed - average`, so a step of size 1 gives `agreed - (agreed - average)`.
     return torch.optim.SGD(parameters, lr=1.0)
 
 
@@ -289,6 +299,8 @@ def _assign_by_size(parameters: Parameters, count: int) -> list[int]:
     elements_before = 0
     fragment_numbers = []
     for parameter in parameters:
+        # Think of all elements in one row, cut into `count` equal ranges. A parameter goes to the
+        # range in which its middle lies.
         middle = elements_before + parameter.numel() / 2
         fragment_numbers.append(int(middle * count / total))
         elements_before += parameter.numel()

@@ -1,8 +1,12 @@
 """Warns when an edit of the script's optimizer settings, such as the learning rate, has no effect.
 
-The state from a checkpoint or from another group includes the job's learning rate and schedule,
-which replace the script's. These values change while the job trains, so they may differ from the
-script's even if nobody has edited it. To detect an edit, the job also stores its initial settings.
+Suppose that a job begins with `lr=0.1`. The user changes that to 0.2, and resumes the job. The
+checkpoint has the job's learning rate, which replaces the script's, so the edit has no effect. The
+same happens to a group that takes the state over from another.
+
+Comparing the script's value with the loaded one would give false warnings, since training may have
+lowered 0.1 to 0.01 without any edit. So the job also stores the settings that it began with. A
+setting counts as edited if the script's value differs from that initial one.
 """
 
 import logging
@@ -54,7 +58,8 @@ class EditedSettings:
 
     def warn_of_unused(self, current: Mapping[str, str], *, is_from_checkpoint: bool) -> None:
         """Warn of edited settings that the loaded state overrides with the values in `current`."""
-        # A running job of an earlier release has not stored its initial settings.
+        # Earlier releases store no initial settings, so every setting would count as edited. That
+        # is accepted after a resume, but a group that joins a running job stays silent.
         if not self._initial_job_settings and not is_from_checkpoint:
             return
         unused = []
@@ -91,7 +96,7 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
         for name in sorted(group.keys() - scheduled):
             settings.update(_flatten(f"{prefix}{name}", group[name]))
     for name, scheduler in schedulers.items():
-        # The names are numbered, as in "StepLR 0". The log shows the first without its number.
+        # The schedulers have numbered names, such as "StepLR 0" and "StepLR 1". The log omits " 0".
         settings.update(_flatten(name.removesuffix(" 0"), scheduler.state_dict()))
     return settings
 

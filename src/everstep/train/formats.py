@@ -45,6 +45,7 @@ class Format:
                 f"the state of {self.owner} must be a dict, not a {type(state).__name__}: pass "
                 "what its state_dict() has returned"
             )
+        # Formats 1 and 2 have no version key. They are read alike, so 0 stands for both here.
         version = state.get(KEY, 0)
         if type(version) is not int or version > self.version:
             raise ConfigError(
@@ -83,6 +84,7 @@ RNG = Format(
     owner="an RngState",
     version=3,
     required=("torch", "python"),
-    # A state without an owner is loaded as it is, and no new seed is derived from it.
+    # The key "owner" names the rank that has saved the state. If it is None, any rank loads the
+    # state as it is, and derives no new seed from it (rng_state.py).
     defaults={"owner": None},
 )

@@ -226,7 +226,7 @@ class Manager(FormerMethods):
         Where the ranks of a group hold copies of the model, all ranks of all groups take part.
         Else each rank reduces with the same rank of the other groups.
         """
-        # This is None unless the ranks of this group hold nothing but copies.
+        # `copies` is set if every rank of this group holds a copy of every module, and else None.
         copies = self._engine.holdings.copies_of_all()
         return self._engine.allreduce(tensor, op, copies)
 
@@ -300,8 +300,8 @@ class Manager(FormerMethods):
         if isinstance(stateful, torch.optim.Optimizer):
             load = functools.partial(load_exactly, stateful)
         self._engine.register(name, stateful.state_dict, load, owner=stateful)
-        # An object that is registered after this group has joined still needs the job's state. It
-        # gets that now, unless the step's forward pass is yet to come and will load it.
+        # If this group has just taken the job's state over, the new object has missed that load.
+        # It is loaded now, or by this step's forward pass if that is still to come.
         self._engine.load_unless_forward_follows(name)
 
     def register_state_dict_fn(

@@ -4,8 +4,9 @@ The members are the replica groups that train together. Each operation runs as a
 current step (engine/journal.py). When a member fails, the operation is repeated with the remaining
 members, and its result is the same on all of them.
 
-Members are identified by their names and never by their ranks. A failure changes the ranks, and one
-member's script may have read its rank before the failure, and another's after it.
+The ranks of this process group stay the same within a step: a member's rank is its place among the
+members that began the step. The quorum's ranks cannot be used, because a failure changes them. One
+member's script might read its rank before the failure, and another's after it.
 """
 
 import datetime
@@ -23,9 +24,11 @@ from everstep.errors import ConfigError
 if TYPE_CHECKING:
     from everstep.engine.engine import AllReduce, Engine
 
-# Gathers and broadcasts are done by summing tables of bytes, with one *row* for each sender. Each
-# row begins with a header, whose first byte is 1 if the row was filled. The header's length keeps
-# the data behind it aligned for every dtype.
+# Gathers and broadcasts are all-reduces, too. Each member makes a table of zero bytes, with one
+# *row* for each sender, and fills only its own row. The sum of these tables has all rows.
+#
+# Each row begins with a header of this length, which keeps the data behind it aligned for every
+# dtype. The sender sets the header's first byte to 1. If it is 0 in the sum, the sender has failed.
 _HEADER_BYTES = 16
 
 _group_numbers = itertools.count()
@@ -39,8 +42,8 @@ class MembersGroup(torch.distributed.ProcessGroup):
     thread.
 
     If a member fails within the step, a gather returns the first surviving member's value in place
-    of the missing one. So the result stays readable even if it is a pickled object. A broadcast, a
-    scatter or an all-to-all that lacks the failed member's values aborts the step.
+    of the missing one. Zeros would not do, since `all_gather_object` must unpickle each value. A
+    broadcast, a scatter or an all-to-all that lacks the failed member's values aborts the step.
     """
 
     def __init__(self, engine: "Engine") -> None:
@@ -162,6 +165,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         members, my_rank = self._begin_step()
         _check_count(len(inputs), members)
         _check_count(len(outputs), members)
+        # All members' tables must have the same shape, so they first agree on the longest part.
         longest = torch.tensor([max(part.nbytes for part in inputs)], device="cpu")
         self._engine.allreduce(longest, op="max").wait()
         # `rows` is indexed as [receiver][sender].
@@ -299,7 +303,7 @@ def _make_rows(count: int, tensor: Tensor, filled_row: int | None, min_bytes: in
         tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
     )
     data_bytes = max(min_bytes, len(content))
-    # The padding keeps the next row aligned too.
+    # Pad the data to a multiple of _HEADER_BYTES, so that the next row is aligned too.
     padding = -data_bytes % _HEADER_BYTES
     rows = content.new_zeros(count, _HEADER_BYTES + data_bytes + padding)
     if filled_row is not None:
@@ -309,12 +313,12 @@ def _make_rows(count: int, tensor: Tensor, filled_row: int | None, min_bytes: in
 
 
 def _is_filled(row: Tensor) -> bool:
-    """Return whether the row's sender has filled it. After the sum, a failed member's is not."""
+    """Return whether the row's sender has filled it. A failed member's row has only zeros."""
     return bool(int(row[0]))
 
 
 def _copy_rows(rows: Tensor, outputs: Sequence[Tensor]) -> None:
-    """Copy each row to its output. The first filled row stands in for a failed member's."""
+    """Copy each row to its output. For a failed member, copy the first filled row instead."""
     first_filled = int(rows[:, 0].argmax())
     for row, output in zip(rows, outputs, strict=True):
         source = row if _is_filled(row) else rows[first_filled]

@@ -60,8 +60,10 @@ class OpenShard:
             hasattr(self._loader, it) for it in ("state_dict", "load_state_dict")
         )
         self._batches: Iterator[Any] = iter(())
+        # The position of `_batches` in the shard: how many rounds have been read or skipped.
         self._read_count = 0
-        # The batches that are read but not committed. The current step has taken the first ones.
+        # This rank's batches that are read but not committed. `take` has handed out the first
+        # `_taken_count` of them.
         self._uncommitted: list[Any] = []
         self._taken_count = 0
 
@@ -74,7 +76,8 @@ class OpenShard:
             )
             self._loader = open_loader()
             self._seek_without_state(start_batch)
-        # Skip the committed batches that are left, and then read the first one to be returned.
+        # The seek may have stopped before `start_batch`, so read and drop the batches up to there.
+        # Then read the batch that `take` returns first.
         while self._read_count < start_batch and self._read_ahead():
             self._uncommitted.clear()
         self._read_ahead()
@@ -96,6 +99,7 @@ class OpenShard:
         return True
 
     def _seek_without_state(self, start_batch: int) -> None:
+        """Seek to `start_batch` if the loader's indices are known, and else to the beginning."""
         indices = indices_of(self._loader)
         if indices is None:
             self._batches = iter(self._loader)
@@ -119,7 +123,7 @@ class OpenShard:
     def take(self) -> Any:
         """Return the next batch. The shard must not have ended."""
         self._taken_count += 1
-        # Stay one batch ahead, since `has_ended` takes a used-up buffer for the shard's end.
+        # Stay one batch ahead: `has_ended` is True whenever all buffered batches have been taken.
         if self._taken_count == len(self._uncommitted):
             self._read_ahead()
         return self._uncommitted[self._taken_count - 1]
@@ -136,6 +140,8 @@ class OpenShard:
 
     def _read_ahead(self) -> bool:
         """Read one more batch into the buffer. Return False at the shard's end."""
+        # The state is taken before the read, and stored with a hash of what the read returns. With
+        # that hash `_seek_by_state` checks that a loader really continues at this position.
         is_state_due = self._is_state_due()
         loader_state = self._loader.state_dict() if is_state_due else None
         next_round = list(itertools.islice(self._batches, self._ranks))

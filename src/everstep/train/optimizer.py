@@ -25,7 +25,8 @@ from everstep.train.optimizer_checks import check_optimizer, check_schedulers
 from everstep.train.optimizer_state import load_state_of, name_of, state_of
 from everstep.train.script_schedulers import ScriptSchedulers
 
-# A script that also steps the `schedulers=` itself, this many times in a row, gets a ConfigError.
+# `step()` advances the schedulers that were passed as `schedulers=`. A script that advances them
+# too gets a ConfigError, once it has done so this many times in a row.
 DOUBLE_STEPS_MAX = 3
 
 
@@ -53,8 +54,9 @@ class Optimizer(torch.optim.Optimizer):
     `zero_grad()` aborts that step.
     """
 
-    # On non-finite gradients a fused optimizer would skip its update by itself, after the vote.
-    # With False the GradScaler skips `step()`, as for other optimizers, so all groups skip alike.
+    # A fused optimizer sets this to True. A GradScaler then calls `step()` even with non-finite
+    # gradients, and the optimizer would skip its update after the step has committed. With False
+    # the GradScaler does not call `step()`, as for other optimizers, so all groups skip alike.
     _step_supports_amp_scaling = False
 
     # torch's own __init__ is not called: all state belongs to the wrapped optimizer.
@@ -80,15 +82,18 @@ class Optimizer(torch.optim.Optimizer):
         self._engine = engine
         self._optimizer = optimizer
         self._before_step = before_step
+        # All of torch's schedulers that refer to this optimizer, whether or not they were passed.
         self._script_schedulers = ScriptSchedulers(optimizer, self)
         self._skip_nonfinite = skip_nonfinite
         self._name = name
+        # How many modules had been wrapped when `_check_averaged` last checked.
         self._modules_at_last_check = 0
+        # The schedulers that `step()` advances, and the `last_epoch` at which it has left each.
         self._schedulers = schedulers
         self._scheduler_counts_at_commit: list[int] = []
         # The number of steps in a row after which the script has also stepped these schedulers.
         self._double_steps_in_a_row = 0
-        # This is "" unless the state that came from the job is of another `_kind` of optimizer.
+        # The `_kind` of the job's optimizer, if its state did not fit this one. Otherwise it is "".
         self._mismatched_job_kind = ""
         self._edited_settings = EditedSettings()
         # *Fed* parameters are those whose gradients the script derives from averaged ones.
@@ -138,7 +143,7 @@ class Optimizer(torch.optim.Optimizer):
         return decision if loss is None else dataclasses.replace(decision, loss=loss)
 
     def _check_kind(self) -> None:
-        """Report to the engine if the job's optimizer of this name is of a different `_kind`."""
+        """Tell the engine if the job's state did not fit. That usually raises ConfigError."""
         # This raises ConfigError if another object has since been registered under this name.
         self._engine.live_state.check_place(self._name, self._load_as_joiner)
         if self._mismatched_job_kind:
@@ -150,11 +155,12 @@ class Optimizer(torch.optim.Optimizer):
 
     def _check_averaged(self) -> None:
         """Raise ConfigError if a parameter's gradient is not averaged over the replica groups."""
-        # Once a module is wrapped, one check is enough until the script wraps another module.
+        # A script without a wrapped module must average the gradients itself, so each of its steps
+        # is checked. Otherwise one check is enough, until the script wraps another module.
         wrapped = self._engine.modules.wrapped_so_far
         if wrapped == 0 or wrapped != self._modules_at_last_check:
-            # Fed parameters are exempt. But while no module is wrapped, no gradient can have been
-            # derived from an averaged one.
+            # Fed parameters are not checked, since their gradients are derived from those that a
+            # wrapped module has averaged. Without a wrapped module that cannot be so.
             fed = self._fed.find()
             if not wrapped:
                 fed.clear()
@@ -201,7 +207,8 @@ class Optimizer(torch.optim.Optimizer):
     def zero_grad(self, set_to_none: bool = True) -> None:
         # Abort the previous step if its gradients were reduced, but `step()` was never called.
         self._engine.skip_open_step()
-        # Only the caller's source line tells whether this call begins an iteration or ends one.
+        # A `zero_grad()` at the top of the loop begins a step, and one right after `step()` must
+        # not. The engine tells them apart by the script's line that makes the call.
         caller = sys._getframe(1)
         self._engine.zero_gradients((caller.f_code, caller.f_lineno))
         self._optimizer.zero_grad(set_to_none=set_to_none)
@@ -209,11 +216,12 @@ class Optimizer(torch.optim.Optimizer):
     def _prepare(self) -> None:
         """Find the schedulers, and record the script's settings.
 
-        This runs before the group joins the job, so that no other group has to wait for it.
+        The search for schedulers looks at every object of the process. The engine calls this before
+        the group joins the job, so that no other group has to wait for the search.
         """
         schedulers = self._script_schedulers.find()
-        # Committed batches at this point mean that the script has loaded a checkpoint by itself.
-        # Its initial settings are then already lost.
+        # The group has not joined yet, so committed batches mean that the script has loaded a
+        # checkpoint by itself. That has overwritten the script's settings, so none are recorded.
         if self._engine.batches_committed == 0:
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 
@@ -231,14 +239,19 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def _kind(self) -> str:
-        """A description that is equal for optimizers whose states fit each other."""
+        """A description that is equal for optimizers whose states fit each other.
+
+        With two parameter groups it is, for example, "AdamW of 12+4 parameters with StepLR 0".
+        """
         sizes = "+".join(str(len(group["params"])) for group in self.param_groups)
         schedulers = "".join(f" with {name}" for name in self._script_schedulers.find())
         return f"{name_of(self._optimizer)} of {sizes} parameters{schedulers}"
 
     def _load_as_joiner(self, job_state: dict[str, Any]) -> None:
+        """Load what `_state_for_joiners` has returned, in another group or for a checkpoint."""
         if job_state["kind"] != self._kind:
-            # The script may be about to change this optimizer, or to make a new one.
+            # This is no error yet: the script may be about to change this optimizer, or to make a
+            # new one. If the state still does not fit in `step()`, `_check_kind` reports it.
             self._mismatched_job_kind = job_state["kind"]
             return
         self._mismatched_job_kind = ""
@@ -254,12 +267,14 @@ class Optimizer(torch.optim.Optimizer):
             group.update(loaded)
         self._optimizer.param_groups = groups
 
+        # Load the values of the `_unregistered_parameters`.
         parameters = list(self._parameters())
         for number, values in job_state.get("parameters", {}).items():
             parameters[int(number)].detach().copy_(values)
         self._edited_settings.load_state_dict(job_state.get("began_with", ()))
-        # Warn if the loaded state overrides the script's settings. Training changes some of them,
-        # so once the job has trained, only those that were edited in the script are reported.
+        # Warn if the loaded state overrides the script's settings. Before the job's first step,
+        # every difference is reported. Later, training has changed some settings by itself, so only
+        # those that somebody has edited in the script are reported (edited_settings.py).
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         if is_from_checkpoint or self._engine.batches_committed > 0:
             current = settings_of(self._optimizer, self._script_schedulers.find())

@@ -50,7 +50,8 @@ def check_schedulers(schedulers: Iterable[Any]) -> None:
         ]
         if not required:
             continue
-        # Everstep finds an LRScheduler by itself. Any other scheduler has to be registered.
+        # Joiners need the scheduler's state. Everstep finds an LRScheduler by itself
+        # (script_schedulers.py). For any other, the message also says to register it.
         is_found = isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler)
         register = "" if is_found else 'call manager.register("scheduler", scheduler), '
         raise ConfigError(

@@ -43,6 +43,7 @@ class RngState:
         # and derives a new seed from that of another. Without a manager there is no owner.
         owner = self._owner
         if owner is None or state["owner"] in (None, owner):
+            # A restarted process may not have used its GPU yet, but needs that state all the same.
             for generator in _generators(with_unused_gpu="cuda" in state):
                 if generator.name in state:
                     generator.set_state(state[generator.name])
@@ -66,7 +67,10 @@ class _Generator(NamedTuple):
 
 
 def _generators(with_unused_gpu: bool = False) -> Iterator[_Generator]:
-    """Yield the generators that this process uses, and on request that of a GPU it has not used."""
+    """Yield the generators that this process uses.
+
+    With `with_unused_gpu`, the GPU's is included even if CUDA has not been initialized yet.
+    """
     # torch.manual_seed also seeds the GPUs that are used later.
     yield _Generator("torch", torch.get_rng_state, torch.set_rng_state, torch.manual_seed)
     yield _Generator("python", random.getstate, random.setstate, random.seed)

@@ -33,6 +33,7 @@ class SampleStream:
         start = number * batch_size
         end = start + batch_size
         # `start` and `end` index the uncommitted positions: the holes, then all from `cursor` on.
+        # With the holes [4, 5], the cursor at 10 and batches of 4, block 0 is [4, 5, 10, 11].
         hole_count = len(self.holes)
         positions = self.holes[start:end]
         positions += range(
@@ -68,9 +69,10 @@ class SampleStream:
 def slots_of(last_contributors: Sequence[str], members: Sequence[str]) -> list[str]:
     """Return the member of each slot: the last step's contributors in order, then new members.
 
-    A *contributor* is a member that took part in the last committed step. Members may learn of a
-    death or of a joiner at different times. The contributors' samples still do not overlap, because
-    a contributor's slot never moves.
+    A *contributor* is a member that took part in the last committed step. It keeps its slot even if
+    it has died since, because members learn of a death at different times. Suppose that A, B and C
+    have the slots 0, 1 and 2, and A dies. If the slots moved up, C would take slot 1 as soon as it
+    knew. B may not know yet, and would draw the same samples.
     """
     known = set(last_contributors)
     return [*last_contributors, *(member for member in members if member not in known)]

@@ -1,8 +1,8 @@
 """A batch sampler with which each sample is trained on once, even as replica groups join or die.
 
-sample_stream.py cuts the samples into *blocks* of one batch each, and gives each member a *slot*,
-which says which blocks of a step it draws. A DataLoader's workers fetch ahead, so the blocks that
-this member has drawn pass through these places:
+sample_stream.py numbers the samples of all epochs with *positions*, and cuts those into *blocks* of
+one batch each. Each rank that draws samples has a *slot*, which says which blocks of a step it
+gets. A DataLoader's workers fetch ahead, so this rank's blocks pass through these places:
 
     drawn for the loader  ->  `_prefetched`  ->  given to the script  ->  `_used`  ->  committed
 
@@ -10,9 +10,8 @@ When the members change, a prefetched block may now be another member's. The loa
 deliver its batch, which is then stale, and is dropped.
 
 With `global_batch_size` the number of steps must not depend on failures. If a step commits without
-a failed member's samples, that many samples are *owed*. The epoch's last steps make up for them by
-taking extra blocks, spread evenly. Samples that are missing from an epoch's final step are owed in
-the next epoch. The job's last step commits only if no blocks are missing.
+a failed member's samples, that many samples are *owed*, and later steps take extra blocks. The
+section "the number of steps" has the details.
 """
 
 import collections
@@ -57,7 +56,10 @@ _OTHER_LENGTH_WARNING = (
 
 
 class _Shard(NamedTuple):
-    """This rank draws share `number` of the `total` shares of its group's samples."""
+    """This rank draws share `number` of the `total` shares of its group's samples.
+
+    Usually these are the rank's number and its group's size. Each share has a slot of its own.
+    """
 
     number: int
     total: int
@@ -142,10 +144,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         # The members that made the last committed step. They keep their slots.
         self._contributors: list[str] = []
 
-        # The script's loop runs until the end of this epoch. The job may be in another one:
-        # `_job_epoch` follows from the committed samples.
+        # The epoch of the script's loop: `batches()` ends when this epoch does. In contrast,
+        # `_job_epoch` is the epoch that the committed samples have reached.
         self._epoch = 0
-        # The argument of `epochs()`, and 0 outside of that loop.
+        # The argument of `epochs()`. It is EPOCHS_MAX in an endless loop, and 0 outside of both.
         self._epoch_count = 0
         self._is_endless = False
         # True while the loader is read through `batches()` or `steps()`.
@@ -153,7 +155,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._has_warned_of_steps = False
         self._has_warned_of_validation = False
 
-        # This rank's slot, the number of slots, and the blocks of all slots in the step at hand.
+        # For the step at hand: this rank's slot, the number of slots, and the number of blocks that
+        # all slots take together.
         self._slot = 0
         self._slots = 1
         self._step_blocks = 1
@@ -161,9 +164,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         # The member then still gets a batch, which does not count.
         self._local_blocks = 1
 
-        # The module's docstring shows how blocks move through these.
+        # The blocks that the loader has been given, and whose batches it has not delivered yet.
         self._prefetched: collections.deque[list[int]] = collections.deque()
+        # How many of the loader's next batches are stale. Their blocks have left `_prefetched`.
         self._stale_batches = 0
+        # The blocks whose batches the script has been given, and which are not committed yet.
         self._used: list[list[int]] = []
         # The number of blocks in `_used` whose gradients have been reduced.
         self._reduced_blocks = 0
@@ -184,16 +189,19 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._update_slot()
         epoch = self._job_epoch
         self._epoch_count = count
-        # Do not warn if a later phase may follow: a restarted group skips the finished phases.
+        # A script may train in phases, each with its own loop. A restarted group then passes
+        # through the loops of the finished phases with nothing to do, which needs no warning.
         if epoch >= count > 0 and not self._may_have_later_phase:
             log.warning("nothing is left to train: the job has done its %d epochs", count)
         try:
             while epoch < count:
                 self._epoch = epoch
                 yield epoch
+                # `_epoch` may have risen meanwhile, if this group has rejoined (`load_state_dict`).
                 epoch = self._epoch + 1
                 # After the last epoch no step is begun, since the others may have left the job.
                 if epoch < count:
+                    # If the script has left the epoch by `break`, its other samples are given up.
                     self._skip_to(epoch)
                     self._engine.start_step()
                     epoch = max(epoch, self._job_epoch)
@@ -203,7 +211,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def _may_have_later_phase(self) -> bool:
-        """Whether a later phase may follow: there are other samplers, or more state is expected."""
+        """Whether the script may have another training loop after this one.
+
+        There are two signs: it has several samplers or loaders, or the job's state has objects that
+        this script has not made yet.
+        """
         return self._engine.samples.are_several or self._engine.live_state.expects_more_parts
 
     def batches(self, loader: Any, *, endless: bool = False) -> Iterator[Any]:
@@ -245,6 +257,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _endless_batches(self, loader: Any) -> Generator[Any, None, None]:
         """Iterate across epochs without end, and skip no samples between them."""
+        # Act as if the loop were in a very late epoch, whose end the job never reaches.
         self._is_endless = True
         self._epoch = EPOCHS_MAX - 1
         self._epoch_count = EPOCHS_MAX
@@ -262,7 +275,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._is_iterating = True
         self._prefetched.clear()
         self._stale_batches = 0
-        # The script may have left its last loop with a batch that it did not train on.
+        # The script may have left its last loop, as by `break`, with a batch that it did not train
+        # on. That batch is drawn again.
         if not self._engine.has_begun_batch:
             self._used.clear()
         self._drop_reassigned()
@@ -303,8 +317,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             is_beyond = self._is_beyond_epoch(number)
             if is_beyond and not self._prefetched:
                 return
-            # Whether the epoch really ends here is known only once the earlier steps are decided.
-            # Until then the loader is kept busy with a batch that `_accept_batch` will drop.
+            # Suppose that this block is beyond the epoch's end, but earlier ones are still with the
+            # loader. One of their steps may abort, and the epoch then needs more batches. So this
+            # iterator must not end yet. It yields the block, but records `[]` for it, which makes
+            # `_accept_batch` drop the batch.
             self._prefetched.append([] if is_beyond else block)
             yield [self._index(position) for position in block]
 
@@ -330,7 +346,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             step_blocks = blocks + extra * self._shard.total
             return max(1, _blocks_for_slot(slot, slots, step_blocks))
 
-        # The owed blocks are spread over the steps, so some steps are larger than the others.
+        # The owed blocks are spread over the steps. If 7 are owed for each rank of a group and 5
+        # steps are left, every step takes 1 extra block for each rank, and 2 steps take one more.
         extra, larger_steps = divmod(self._owed_blocks_per_rank, steps)
         smaller_steps = steps - larger_steps
         return smaller_steps * batches_in_step(extra) + larger_steps * batches_in_step(extra + 1)
@@ -369,6 +386,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             )
         self._stream.cursor = state["cursor"]
         self._stream.holes = list(state["holes"])
+        # Round down to whole blocks, since the state may have been saved with another batch size.
         owed_blocks = state["owed"] // self._batch_size if self._global_batch_size else 0
         self._owed_samples = owed_blocks * self._batch_size
         # The members that made a checkpoint's last step are gone, and need no slot.
@@ -400,13 +418,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def contribution(self) -> Contribution:
         """Return what this rank has drawn for the step at hand, which the other members are told.
 
-        `weight` is the number of batches in this rank's gradients. With 0 they do not count.
+        The engine calls this when it reduces gradients. `weight` is the number of batches in this
+        rank's gradients. With 0 they do not count.
         """
         self._reduced_blocks = len(self._used)
         if not self._used:
-            # A second optimizer is stepping. The first optimizer's step has committed the batch.
+            # Nothing was drawn for this step. That is usual for a second optimizer, since the first
+            # one's step has committed the batch. The gradients count if that batch has counted.
             return Contribution(weight=min(self._local_blocks, 1))
         if not self._local_blocks:
+            # The step has no block for this slot. Its batch is a repeat of another's (`_draw`).
             return Contribution(
                 slot=self._slot, slots=self._slots, batch_size=self._batch_size, weight=0
             )
@@ -450,12 +471,15 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._stream.commit(numbers, self._batch_size)
             self._contributors = [str(member) for member in decision.contributions]
         elif self._may_be_last_step:
-            # Reassign the slots among the remaining members. That is safe, since all saw the abort.
+            # A dead member keeps its slot until a step commits, but `check` refuses a last step
+            # that lacks that slot's blocks. The step would abort again and again. So reassign the
+            # slots among the remaining members. They all do so here, since they all see the abort.
             self._contributors = []
         if decision.is_left_out:
             self._used.clear()
         else:
-            # What was drawn since the last backward pass belongs to the next step.
+            # The reduced blocks have committed, or are drawn again after an abort. What was drawn
+            # since the last backward pass stays, and belongs to the next step.
             del self._used[: self._reduced_blocks]
         self._reduced_blocks = 0
         self._drop_reassigned()
@@ -472,7 +496,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         common = contributions.common(shards)
         if common is not None:
             return range(common.draws * common.slots)
-        # A group's ranks have consecutive slots, of which `drawn.slot - shard` is the first.
+        # A group's ranks have consecutive slots. Each `drawn` comes from the rank that has the same
+        # `shard` in its group as this rank, so that group's first slot is `drawn.slot - shard`.
         return [
             self._block_number(draw, drawn.slot - shard + offset, drawn.slots)
             for drawn in contributions.values()
@@ -482,6 +507,14 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         ]
 
     # ---- the number of steps
+    #
+    # Suppose that `global_batch_size` makes 16 blocks a step, and one of four groups dies. The step
+    # commits with 12 blocks, so 4 blocks are owed. They are spread evenly over the epoch's end:
+    # each of its last four steps takes 17 blocks. What is owed is only a number of samples. The
+    # dead group's own samples are drawn in the very next step (sample_stream.py).
+    #
+    # Samples that are missing from an epoch's final step are owed in the next epoch. Nothing can
+    # make up for the job's last step, so `check` lets it commit only if no blocks are missing.
 
     def _account_for_absent(self, contributions: Contributions) -> None:
         """Update the owed samples after a committed step, or warn once that epochs take more steps.
@@ -532,7 +565,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def _epoch_position(self) -> int:
-        """Return the position that determines the job's epoch. Owed samples count as done."""
+        """Return the position that determines the job's epoch.
+
+        With `global_batch_size` it is the number of committed samples plus the owed ones. So a step
+        that lacks a failed member's samples raises it by as much as any other step.
+        """
         if self._global_batch_size is None:
             return self._stream.first_uncommitted
         return self._stream.cursor - len(self._stream.holes) + self._owed_samples
@@ -545,6 +582,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """
         if not self._owed_samples:
             return 0
+        # This rounds down, which leaves the remainder to the epoch's last steps.
         return self._owed_blocks_per_rank // self._steps_left * self._shard.total
 
     @property
@@ -562,7 +600,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _accept_batch(self) -> bool:
         """Return whether the batch that the loader has just delivered is still this member's."""
         if not self._engine.samples.have_drawn:
-            # The script may have reduced a tensor of its own after the last step.
+            # The script may have reduced a tensor of its own after the last step, such as a loss
+            # for its log. That has opened a step, which is aborted here.
             self._engine.skip_open_step()
         is_epoch_over = self._is_epoch_over()
         if not is_epoch_over:
@@ -586,7 +625,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._engine.advice.validates_with_sampler()
 
     def _is_epoch_over(self) -> bool:
-        """Return whether the epoch is over. It ends only right after a committed step."""
+        """Return whether the loop's epoch is over. It ends only right after a committed step."""
         return not self._used and self._engine.ends_epoch(self._job_epoch > self._epoch)
 
     def _is_next_block(self, block: list[int]) -> bool:
@@ -602,13 +641,20 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 self._used.clear()
 
     def _draw(self, number: int) -> list[int]:
-        """Return the positions of this member's batch `number`, counted from the current step."""
+        """Return the positions of this member's batch `number`. This changes nothing.
+
+        Batch 0 is its first in the step at hand. Higher numbers reach into the later steps.
+        """
         # With fewer blocks than slots, a slot without a block repeats another slot's batch.
         slot = self._slot % self._blocks_per_step(self._slots)
         return self._stream.block(self._block_number(number, slot, self._slots), self._batch_size)
 
     def _block_number(self, draw: int, slot: int, slots: int) -> int:
-        """Return the number of the block that the member in `slot` gets in this draw."""
+        """Return the number of the block that the member in `slot` gets in this draw.
+
+        With 8 blocks a step and 3 slots, slot 1 gets the blocks 1, 4 and 7 in its draws 0 to 2. Its
+        draw 3 is the first of the next step, and gets block 8 + 1.
+        """
         blocks = self._blocks_per_step(slots)
         step, draw_in_step = divmod(draw, _blocks_for_slot(slot, slots, blocks))
         return step * blocks + draw_in_step * slots + slot
@@ -617,6 +663,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._usual_blocks(slots) + self._extra_blocks
 
     def _usual_blocks(self, slots: int) -> int:
+        """Return the number of blocks in a step that takes no extra blocks."""
         if self._global_batch_size is None:
             return slots
         return self._global_batch_size // self._batch_size
@@ -644,8 +691,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         slot = groups.index(me) * shards + shard
         slots = len(groups) * shards
         if self._reduced_blocks and (slot, slots) != (self._slot, self._slots):
-            # The blocks in `_used` are from a step that a GradScaler has skipped. Drop them, since
-            # a member that has just joined has no such blocks.
+            # A GradScaler has skipped the last step, so its blocks are still in `_used`, and would
+            # commit with this one. But the slots have changed since, and a member that has just
+            # joined has no such blocks. So they are dropped, and drawn again.
             self._used.clear()
             self._reduced_blocks = 0
         self._slot = slot
@@ -735,6 +783,7 @@ def _one_step(
 ) -> Iterator[Any]:
     for number, batch in enumerate(batches, start=1):
         engine.step_so_far.accumulated = number
+        # While this is True, `backward()` only accumulates gradients, as within `no_sync()`.
         engine.step_so_far.accumulates = wants_more(number)
         yield batch
         if not engine.step_so_far.accumulates:

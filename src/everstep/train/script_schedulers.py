@@ -1,7 +1,8 @@
 """Tracks the learning-rate schedulers that a script steps itself, and never passes to Everstep.
 
-A replica group that joins the job must get their state. And a `scheduler.step()` that follows an
-aborted step must be undone.
+There are two reasons to track them. A replica group that joins the job must get their state. And a
+script calls `scheduler.step()` after `optimizer.step()` even if that step has aborted. The schedule
+would then run ahead of the job, so such a call is undone before the next vote.
 
 A scheduler refers to its optimizer, but the optimizer has no reference back. So the schedulers are
 found with `gc.get_referrers`; torch offers no other way.
@@ -36,8 +37,9 @@ class ScriptSchedulers:
         self._optimizers = optimizers
         self._found: dict[str, Any] | None = None
         self._snapshot: _Snapshot | None = None
-        # This is False if the script steps the schedulers once per epoch. It is learned from what
-        # the script does after the first committed step, and None until then.
+        # Whether the script steps the schedulers after each step, or less often, as once per epoch.
+        # To find out, a snapshot is taken after this process's first committed step, and compared
+        # before the next vote. Until then this is None. Nothing is undone unless it is True.
         self._is_stepped_per_step: bool | None = None
 
     def find(self) -> dict[str, Any]:
@@ -47,7 +49,8 @@ class ScriptSchedulers:
         """
         if self._found is None:
             schedulers = _schedulers_of(self._optimizers)
-            # The state of a SequentialLR, say, contains that of the schedulers within it.
+            # Leave out the schedulers within another, such as a SequentialLR. The outer one's state
+            # contains theirs.
             inner = [
                 scheduler
                 for container in schedulers
@@ -84,7 +87,8 @@ class ScriptSchedulers:
         """Take a snapshot if `before_step` will need one."""
         self._snapshot = None
         is_learning = self._is_stepped_per_step is None
-        # Learning needs the state after a committed step, and undoing that after an aborted one.
+        # While `_is_stepped_per_step` is unknown, a snapshot after a committed step serves to learn
+        # it. From then on, a snapshot after an aborted step is what `undo_aborted_step` restores.
         is_needed = is_committed if is_learning else not is_committed
         if self.find() and is_needed:
             settings = [_copy_of_settings(group) for group in self._optimizers[0].param_groups]
@@ -100,8 +104,9 @@ class ScriptSchedulers:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Give each scheduler its state.
 
-        Two schedulers of one class, such as a warm-up and a decay, may have each other's names in
-        `state`. So each takes the state of its class that has the most settings like its own.
+        The names may not match. If a warm-up and a decay are both a LinearLR, "LinearLR 0" may be
+        the warm-up here and the decay in `state`. So each scheduler looks at the states of its
+        class, and takes the one that has the most settings equal to its own.
         """
         schedulers = self.find()
         unclaimed = {name: state[name] for name in schedulers}
@@ -117,7 +122,11 @@ class ScriptSchedulers:
 
 
 def _class_and_lambda_lines(scheduler: Any) -> tuple[str, list[int]]:
-    """Return the key to sort by. Only their functions tell two LambdaLRs apart, and no setting."""
+    """Return the key to sort by: the class name, and the source lines of a LambdaLR's functions.
+
+    Two LambdaLRs may differ only in their functions, so `load_state_dict` cannot tell them apart by
+    their settings. Sorting by the lines gives each the same name in every group.
+    """
     functions = vars(scheduler).get("lr_lambdas", ())
     lines = [it.__code__.co_firstlineno for it in functions if inspect.isfunction(it)]
     return type(scheduler).__name__, lines

@@ -25,7 +25,7 @@ class ShardQueue:
         # The number of committed batches of each shard that was begun and has not ended.
         self.begun: dict[int, int] = {}
         # The members that made the last committed step, in the order of their slots, and the shard
-        # that each of them holds.
+        # that each of them holds, or NO_SHARD.
         self.readers: dict[str, int] = {}
 
     @property
@@ -40,6 +40,8 @@ class ShardQueue:
         """
         newcomers = slots - len(self.readers)
         held = [*self.readers.values()] + [NO_SHARD] * newcomers
+        # The shards that were begun but have no reader, as after a death, are handed out first.
+        # Then come the unread ones, of which each slot needs at most two.
         free = sorted(self.begun.keys() - set(held))
         free += range(self.next, min(self.shards, self.next + 2 * slots))
         unassigned = iter(free)
@@ -58,7 +60,9 @@ class ShardQueue:
         for reader, reading in readings.items():
             path = paths[reading.slot]
             # `draws` counts all batches that the member has read, and `further` those of them that
-            # are from its second shard.
+            # are from its second shard. `ended` is how many shards of its path have ended.
+            # Take the path [4, 7] with draws=3, further=1 and ended=1. The member has read the last
+            # two batches of shard 4 and the first of shard 7, which it now holds.
             drawn = (reading.draws - reading.further, reading.further)
             finished_count = reading.ended
             finished_shards = path[:finished_count]

@@ -83,7 +83,8 @@ class ShardedLoader(Generic[Shard]):
 
         # The next three fields are the job's state, and are equal on every member.
         self._queue = ShardQueue(len(shards))
-        # The id of the history in which `_queue.readers` were recorded. A resume begins a new one.
+        # The id of the history in which `_queue.readers` were recorded. If the job's history is
+        # another, the job has resumed from a checkpoint, and those readers are gone.
         self._history = ""
         # For each shard in progress, the newest loader state that its reader has shared.
         self._loader_states: dict[int, LoaderState] = {}
@@ -97,13 +98,16 @@ class ShardedLoader(Generic[Shard]):
         self._open_shards: dict[int, OpenShard] = {}
         # How many shards of the path have ended. It is also the index of the one that is read now.
         self._ended_shards = 0
-        # For each shard of the path: the batches drawn, and how many of them have been reduced.
-        # The initial 1 lets this group's gradients count in a step before the first draw.
+        # How many batches this step has drawn from the path's first shard, and from its second.
+        # Between steps it keeps its last value, which `contribution` reads. The initial 1 makes
+        # this group's gradients count if the script makes a step before it draws any batch.
         self._drawn = [1, 0]
+        # `_drawn` as it was when gradients were last reduced. A commit covers only these batches.
         self._reduced = [0, 0]
+        # How many batches the script has been given since that reduction.
         self._unreduced_batches = 0
-        # The last batch, which is given again when no other is left. The list is empty before the
-        # first draw, and has one item afterwards.
+        # The last batch. A group with nothing to read gets it again, and it then does not count.
+        # The list is empty before the first draw, and has one item afterwards.
         self._latest_batch: list[Any] = []
         # The table in which `before_vote` gathers the loaders' states, with a row for each slot.
         self._state_table: torch.Tensor | None = None
@@ -160,17 +164,20 @@ class ShardedLoader(Generic[Shard]):
 
     def _batches(self) -> Generator[Any, None, None]:
         check_not_replaced(self._engine, self, self._name)
-        # The script may have left its last loop with a batch that it did not train on.
+        # The script may have left its last loop, as by `break`, with a batch that it did not train
+        # on. That batch is drawn again.
         if not self._engine.has_begun_batch:
             self._rewind()
         while True:
             if self._path is None:
                 if not self._engine.samples.have_drawn:
-                    # The script may have reduced a tensor of its own after the last step.
+                    # The script may have reduced a tensor of its own after the last step, such as
+                    # a loss for its log. That has opened a step, which is aborted here.
                     self._engine.skip_open_step()
                 if self._engine.ends_loop(self._queue.has_ended):
                     return
             self._engine.start_step()
+            # Check again: `start_step` may have loaded the state of a job that has read everything.
             if self._queue.has_ended:
                 return
             if self._path is None:
@@ -213,6 +220,7 @@ class ShardedLoader(Generic[Shard]):
             self._queue.readers = {}
 
     def _draw(self) -> Any:
+        """Return the path's next batch. If this group has none to take, one that does not count."""
         self._unreduced_batches += 1
         if self._local_batches and self._has_more():
             assert self._path is not None
@@ -277,7 +285,8 @@ class ShardedLoader(Generic[Shard]):
         """
         self._unreduced_batches = 0
         if self._path is None:
-            # A second optimizer is stepping. The first optimizer's step has committed the batch.
+            # Nothing was drawn for this step. That is usual for a second optimizer, since the first
+            # one's step has committed the batch. The gradients count if that batch has counted.
             return Contribution(weight=min(sum(self._drawn), 1))
         self._reduced = [*self._drawn]
         draws = sum(self._drawn)
@@ -308,6 +317,7 @@ class ShardedLoader(Generic[Shard]):
         if self._engine.current_step() % self.STATE_EVERY:
             return
         packed_state = self._state_to_share()
+        # All members' tables must have the same shape, so they first agree on its size.
         sizes = torch.tensor([len(packed_state), self._slots], device="cpu")
         self._reduce(sizes, ReduceOp.MAX)
         width, slots = sizes.tolist()
@@ -322,7 +332,11 @@ class ShardedLoader(Generic[Shard]):
             self._reduce(self._state_table, ReduceOp.SUM)
 
     def _state_to_share(self) -> bytes:
-        """Return the newest loader state that is not ahead of what this step commits, or b""."""
+        """Return this group's newest loader state, packed with its shard's index, or b"".
+
+        A shard is read ahead, so its state may be from beyond the batches that this step commits.
+        Such a state is not shared, since a group that loaded it would skip untrained batches.
+        """
         reduced_by_shard = list(zip(self._path or [], self._reduced, strict=False))
         for shard, reduced in reversed(reduced_by_shard):
             opened = self._open_shards.get(shard)
@@ -354,8 +368,10 @@ class ShardedLoader(Generic[Shard]):
         latest = self._latest_batch
         self._rewind()
         if prefetched:
-            # The script has prefetched batches. They count for the next step, if drawing again
-            # gives the same batches.
+            # The script has drawn batches after its last backward pass, and will train on them in
+            # the next step. `_rewind` has just forgotten them, so plan that step and draw as many
+            # again. If that ends with the very batch that the script holds, they count for the next
+            # step. Otherwise this group's path or share has changed, and the draws are undone.
             self._plan_step()
             for _ in range(prefetched):
                 self._draw()

@@ -48,9 +48,9 @@ def resume(
     candidates = _candidates(storage, expected_step) if rank == 0 else iter(())
     damaged: list[str] = []
     while True:
-        # Each exchange needs a name of its own, so the names count the tries so far.
+        # No two calls of `all_gather` may use the same name, so the names include this number.
         tries = len(damaged)
-        # Rank 0 proposes one step after another, and every rank adopts its proposal.
+        # Rank 0 tells all ranks which step to try next. It sends b"" when no candidate is left.
         proposal = str(next(candidates, "")).encode()
         leader_proposal = all_gather(f"step {tries}", proposal)[0]
         if not leader_proposal:
@@ -62,7 +62,8 @@ def resume(
         damage = next(filter(None, all_gather(f"damage {tries}", own_damage)), b"")
         if not damage:
             if rank == 0:
-                # An earlier job may have marked the checkpoint as damaged, before it was repaired.
+                # An earlier job may have marked this checkpoint as damaged. It has just been read
+                # without an error, so somebody has repaired it.
                 checkpoint.forget_damage()
             return Resumed(step, checkpoint, state)
         # Free this state's memory before the next checkpoint is loaded.
@@ -82,7 +83,8 @@ def resume(
 def _candidates(storage: Storage, expected_step: int | None) -> Iterator[int]:
     """Yield the steps of the checkpoints that were completed, the newest first."""
     listed = files.steps_among(storage.list())
-    # Unlike `is_complete`, this includes a checkpoint that has since lost its `.metadata` file.
+    # `was_completed` also holds for a checkpoint that has lost its `.metadata` file. Such a
+    # checkpoint is tried too, so that it is reported as damaged and not skipped silently.
     steps = (step for step in listed if Checkpoint.at(storage, "", step).was_completed)
     newest = next(steps, None)
     if expected_step is not None and (newest is None or newest < expected_step):

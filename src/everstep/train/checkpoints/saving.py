@@ -98,6 +98,8 @@ class Saving:
         except Exception:
             self._delete_written()
             raise
+        # This write is outside of the `try` on purpose. Even if it reports an error, `.metadata`
+        # may have been written. The checkpoint is then complete, and its data must stay.
         self._progress.record()
         self._storage.put(f"{self._folder}/{METADATA}", metadata, self._make_room)
 
@@ -112,6 +114,7 @@ class Saving:
         writer.pruner.warn_of_other_jobs(self._subfolder, self._step)
 
     def _await_receipts(self) -> list[Receipt]:
+        """Wait for the other ranks' Receipts. Raises NotWritten if a rank reports an error."""
         ranks = range(1, self._writer.ranks)
         missing = {files.receipt_name(self._writer.name, rank): rank for rank in ranks}
         receipts: dict[int, Receipt] = {}
@@ -120,6 +123,7 @@ class Saving:
         def check() -> list[Receipt] | None:
             nonlocal sizes
             before, sizes = sizes, self._storage.list(self._folder)
+            # A file that has appeared or grown shows that another rank is making progress.
             if sizes != before:
                 self._progress.record()
             for name in missing.keys() & sizes.keys():
@@ -136,7 +140,10 @@ class Saving:
         return self._poll(check) if missing else []
 
     def _move_if_displaced(self) -> None:
-        """Move what was written into this job's subfolder, if the folder has been taken over."""
+        """Move the written files if another job has taken the folder over during this save.
+
+        They go into this job's own subfolder (ownership.py), where the save is then completed.
+        """
         old_folder = self._folder
         self._subfolder = self._writer.ownership.current_subfolder()
         if self._folder != old_folder:
@@ -152,11 +159,13 @@ class Saving:
         parts = {
             receipt.file: tuple(entry.part for entry in receipt.entries) for receipt in receipts
         }
-        # A data file must end where its last part ends. It has at least one part, which describes
-        # the structure of its rank's state (tree.py).
+        # A data file is a sequence of *parts*, one for each value, and must end where its last part
+        # ends. There is always a last part, since each rank writes at least its tree (tree.py).
         for file, (*_, last) in parts.items():
             if sizes.get(file) != last.offset + last.length:
                 raise NotWritten(f"{self.url}/{file} does not have the size that was written")
+        # This step has been saved before, and `lead` is about to replace that save's `.metadata`.
+        # The older data files stay, but they are useless without it. So a copy is kept.
         if METADATA in sizes:
             backup = f"{self._folder}/{files.replaced_metadata_name(name)}"
             self._storage.put(backup, self._read(METADATA), self._make_room)
@@ -175,7 +184,8 @@ class Saving:
         """Delete the files of a failed save. Any that stay are deleted after a later checkpoint."""
         with contextlib.suppress(StorageFailed):
             for name in reversed(self._written):
-                # With several ranks the Intent stays, or a late rank would keep waiting for it.
+                # With several ranks the Intent stays. A slow rank may not have read it yet, and
+                # would wait for it until the timeout.
                 if self._writer.ranks == 1 or name != files.intent_name(self._writer.name):
                     self._storage.delete(f"{self._folder}/{name}")
             self._storage.delete_if_empty(self._folder)
@@ -205,6 +215,7 @@ class Saving:
             raise
 
     def _find_intent(self) -> Intent | None:
+        """Look for rank 0's Intent in both places where it may be, and save where it is found."""
         name = files.intent_name(self._writer.name)
         for subfolder in ("", self._writer.ownership.fallback_subfolder):
             if name in self._storage.list(files.step_folder(subfolder, self._step)):
@@ -219,6 +230,7 @@ class Saving:
         return files.step_folder(self._subfolder, self._step)
 
     def _digests(self) -> list[tuple[str, str]]:
+        """Return (path, checksum) for each unsharded tensor. Each checksum counts as progress."""
         digests = []
         for item in self._copy.digests():
             self._progress.record()
@@ -237,8 +249,9 @@ class Saving:
     def _unused_data_name(self) -> str:
         """Return torch's usual data file name, or a unique name if another writer used the folder.
 
-        Each writer lists the folder only after its Intent is written. So if two write at the same
-        time, at least one sees the other.
+        Two groups may save the same step at the same time, and must not both take the usual name.
+        Each writes its Intent first, and lists the folder afterwards. So at least one of them sees
+        the other's Intent, and takes a unique name.
         """
         writer = self._writer
         usual = files.data_name(writer.rank)

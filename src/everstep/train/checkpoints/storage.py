@@ -97,6 +97,7 @@ class Storage:
             try:
                 return bytes(self._fs.cat_file(self._path(name), start=start, end=end))
             except FileNotFoundError:
+                # If the folder's listing has the file, the error is wrong, and the read is retried.
                 if self._is_listed(name):
                     raise
                 return None
@@ -109,7 +110,8 @@ class Storage:
         try:
             return self._ls(folder)
         except NotADirectoryError:
-            # A file in the place of a subfolder counts as a missing folder.
+            # If a plain file has the subfolder's name, the subfolder counts as missing. In any
+            # other case the error stands.
             if not folder or self._fs.info(self._path(folder))["type"] == "directory":
                 raise
             return {}
@@ -122,7 +124,9 @@ class Storage:
     def _list_missing_root(self) -> dict[str, int]:
         """Write a placeholder into the root folder, which was not found, and list it again.
 
-        Some storages have no empty folders, so "not found" may mean empty, or a failed look-up.
+        Some storages report an empty folder as not found. So the error may mean that the folder is
+        empty, or that the look-up has failed. With the placeholder in it the folder is not empty,
+        so a second "not found" is a real failure.
         """
         self._write(_PLACEHOLDER, lambda _: None)
         return self._ls("")
@@ -231,6 +235,7 @@ class Storage:
             return
         # fsspec's `mv` is not used: if the rename fails it copies the file, which is not atomic.
         os.replace(old, new)
+        # The new name survives a loss of power only after an fsync of its folder.
         folder = os.open(posixpath.dirname(new), os.O_RDONLY)
         try:
             _fsync(folder)
@@ -266,7 +271,7 @@ class Storage:
         call: Callable[[], _Result],
         make_room: Callable[[], bool] = _free_nothing,
     ) -> _Result:
-        # The pauses double up to half of `retry_s`, so they add up to almost `retry_s`.
+        # With `retry_s` = 4 the pauses are 1/32, 1/16, ..., 1 and 2 seconds, almost 4 in all.
         pauses_s = [self.retry_s / 2**number for number in range(TRIES_MAX - 1, 0, -1)]
         was_full = False
         while True:
@@ -277,7 +282,8 @@ class Storage:
             except Exception as error:
                 # Catch everything, since each fsspec backend has its own exception classes.
                 failure = error
-            # One error is no proof that the disk is full, so room is made only after two in a row.
+            # `make_room` deletes a checkpoint, so it is called only after two "disk full" errors in
+            # a row. If it has deleted one, the call is repeated at once, and uses up no try.
             if was_full and is_full(failure) and make_room():
                 continue
             was_full = is_full(failure)

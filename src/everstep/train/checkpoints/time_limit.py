@@ -1,8 +1,10 @@
 """Runs a save in the background, and gives it up when it makes no progress for too long.
 
 A call to a storage may never return, and nothing can interrupt it. So the work runs on a daemon
-thread, which is abandoned if it hangs. A second thread enforces the timeout. That second thread is
-not a daemon, so a script that ends by an error still finishes the checkpoint that it has begun.
+thread, which is abandoned if it hangs. A second thread, the *watchdog*, enforces the timeout.
+
+The watchdog is not a daemon, and runs until the work ends or is given up. Python waits for it
+before it exits. So a script that ends by an error still finishes the checkpoint that it has begun.
 """
 
 import threading
@@ -76,6 +78,7 @@ class TimedWork:
             worker.start()
         except RuntimeError:
             # A Manager may end in an `atexit` handler, where some Python versions start no threads.
+            # The work then runs on this thread, without a timeout.
             self._run()
         else:
             watchdog.start()

@@ -4,9 +4,11 @@ Tensors are stored under their usual names, such as `model.weight`, so any tool 
 format finds them. One more entry, `everstep.tree`, keeps what that format loses: integer keys,
 empty dicts, tuples. It is encoded as a Manifest (recovery/manifest.py).
 
-Each rank of a group has a tree of its own, `everstep.tree.1` and so on. A tensor that is not
-sharded is stored under its name, with rank 0's values. If rank 1 has other values, they are stored
-under `rank1.NAME`, and so on. A rank that has no tree, because the group has grown, takes rank 0's.
+Each rank of a group has a tree of its own: rank 1 has `everstep.tree.1`, and so on. If a job
+resumes with more ranks than it was saved with, the additional ranks read rank 0's tree.
+
+A tensor that is not sharded is stored under its name, with rank 0's values. If rank 1 has other
+values, they are stored under `rank1.NAME`, and likewise for the other ranks.
 """
 
 import dataclasses
@@ -62,10 +64,13 @@ class StateCopy:
         self._copies_at_once = not is_last
         self._tree, tensors = flatten(state)
         self._tensors = {path: self._hold(tensor) for path, tensor in tensors.items()}
+        # A tensor's *path* is its place in the state, such as "model.weight". It is stored under
+        # that name, unless `rename_for_rank` gives it another.
         self._names = {path: path for path in tensors}
         self.size = sum(local_of(tensor).nbytes for tensor in tensors.values())
-        # By name: the non-tensor values, and the tuple of keys that leads to each value. Both are
-        # saved only for other tools, since Everstep gets the same information from the tree.
+        # Only rank 0 fills the next two dicts, and only for other tools that read torch's format.
+        # Everstep gets the same information from the tree. `_plain_values` has the values that are
+        # not tensors. `paths` has the keys that lead to each value, such as ("model", "weight").
         self._plain_values: dict[str, bytes] = {}
         self.paths: dict[str, dcp_format.KeyPath] = {}
         for keys, value in dcp_format.leaves(state if rank == 0 else {}):
@@ -79,12 +84,15 @@ class StateCopy:
                 self._plain_values[name] = dcp_format.serialized(value)
 
     def _hold(self, tensor: torch.Tensor) -> _LocalTensor:
+        """Keep this rank's part of the tensor until it is written: as a copy, unless `is_last`."""
         local = local_of(tensor)
-        # These are the strides of a copy, without a view's gaps. A meta tensor takes no memory.
+        # Record the strides that a copy would have, since a view's own strides may leave gaps. The
+        # copy is made on the meta device, where it takes no memory.
         strides = tuple(torch.empty_like(local, device="meta").stride())
         values = None
         if _is_written_here(tensor):
             values = _on_host(local) if self._copies_at_once else local
+        # Another thread will copy this tensor, so the GPU must have finished computing it.
         if local.is_cuda and not self._copies_at_once:
             torch.cuda.synchronize(local.device)
         return _LocalTensor(dcp_format.shard_of(tensor), strides, is_sharded(tensor), values)
@@ -126,6 +134,7 @@ class StateCopy:
         return values if self._copies_at_once else _on_host(values)
 
     def _manifest(self) -> bytes:
+        """Return this rank's tree as an encoded Manifest. Each tensor has a region of its own."""
         nodes = tuple(
             TensorNode(
                 self._names[path],
@@ -149,7 +158,8 @@ def _on_host(tensor: torch.Tensor) -> torch.Tensor:
 def _is_written_here(tensor: Any) -> bool:
     """Return whether this rank writes its shard of the tensor.
 
-    If several ranks hold the same shard, the first of them writes it. No empty shard is written.
+    If several ranks hold the same shard, the first of them writes it. An empty shard is written
+    only if the whole tensor is empty. The result is True for a tensor that is not sharded.
     """
     if not is_sharded(tensor):
         return True
@@ -176,13 +186,15 @@ def decode(data: bytes, url: str) -> Manifest:
             f"{url} has a tree of version {version}, which no release of Everstep has written. Go "
             "on with the version that saved it, or use another folder for checkpoints"
         )
-    # The decoder expects the version of the manifests that groups send each other, not a tree's.
+    # `manifests.decode` accepts only `manifests.VERSION`, which is not related to a tree's version.
+    # The tree's version has been checked above, so it is replaced before decoding.
     current = manifests.encode(fields | {"version": manifests.VERSION})
     return manifests.decode(current, manifests.Limits())
 
 
 def check_same_script(manifest: Manifest, script_state: Mapping[str, object], url: str) -> None:
     """Raise ConfigError if the saved state has other names, shapes or dtypes than the script's."""
+    # Compare the shapes of whole tensors, since the job may resume with another number of ranks.
     saved = build(manifest, make_sharded=_unsharded_node)
     if detail := misfits(
         saved, _unsharded(script_state), SAME_KEYS_UNDER, peer_label="in the checkpoint"
@@ -223,6 +235,8 @@ def empty_state(
 
     def make_sharded(node: ShardedNode, local: object) -> object:
         name = manifest.tensors[node.part].path
+        # Shard the tensor as the script shards its counterpart now, which may differ from how it
+        # was saved. A tensor without a counterpart is sharded as it was saved.
         template = templates.get((node.spread, node.shape))
         if template is None:
             tensors[name] = meshes.build(node, local)
@@ -236,10 +250,11 @@ def empty_state(
 def _counterparts(
     saved: object, script_state: object
 ) -> Iterator[tuple[tuple[str, tuple[int, ...]], torch.Tensor]]:
-    """Yield ((spread, shape), the script's tensor) for each saved sharded tensor that it has too.
+    """Pair each saved sharded tensor with the script's tensor at the same place in the state.
 
-    The *spread* is how the tensor was sharded when it was saved. The script has no optimizer state
-    yet, so `empty_state` shards that state like a parameter that has the same spread and shape.
+    This yields ((spread, shape), the script's tensor). The *spread* says how the saved tensor was
+    sharded. The key is not the tensor's name, because the script has no optimizer state yet. A
+    saved momentum has the spread and shape of its parameter, so this key finds a tensor for it too.
     """
     if isinstance(saved, Sharded) and isinstance(script_state, torch.Tensor):
         yield (saved.node.spread, saved.node.shape), script_state
