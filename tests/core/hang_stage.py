@@ -42,7 +42,7 @@ class Page:
     observed: dict[str, Observed] = dataclasses.field(default_factory=dict)
     state: str = "S"
     cpu_s: float = 0.0
-    is_over: bool = False
+    is_monitoring_off: bool = False
 
 
 class HangStage:
@@ -138,7 +138,7 @@ class HangStage:
         page.closed[_place(section)] = self.now
 
     def _over(self, rank: str) -> None:
-        self._pages[int(rank)].is_over = True
+        self._pages[int(rank)].is_monitoring_off = True
 
     def _timeouts(self, rank: str, *words: str) -> None:
         self.judge.set_timeouts(int(rank), _limits(words), self.now)
@@ -186,7 +186,7 @@ class HangStage:
             observed=dict(page.observed),
             state=page.state,
             cpu_s=page.cpu_s,
-            is_over=page.is_over,
+            is_monitoring_off=page.is_monitoring_off,
         )
 
     def _look(self) -> None:

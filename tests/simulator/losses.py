@@ -140,7 +140,7 @@ class LossWatch:
         """The last step does not count: the others may have voted for it, and commit it next."""
         checkers = self._world.checkers
         held = other.replica.lineage
-        if other.replica.has_dropped or other.replica.is_partial:
+        if other.replica.may_have_voted_without_state or other.replica.is_partial:
             # Its word that its weights differ may still be on its way.
             held = checkers.last_held.get(other.name)
         return held is not None and checkers.is_ancestor(checkers.parent_of(lineage), held)

@@ -99,7 +99,7 @@ class PageReader:
             observed=_observed(intervals),
             state=state,
             cpu_s=cpu_s,
-            is_over=bool(words[page.W_FLAGS] & page.FLAG_MONITORING_OFF),
+            is_monitoring_off=bool(words[page.W_FLAGS] & page.FLAG_MONITORING_OFF),
         )
 
     def _read_rows(self) -> list[list[int]]:

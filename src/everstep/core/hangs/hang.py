@@ -110,7 +110,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     state: str = ""
     cpu_s: float = 0.0
     # The script has turned the monitoring of this rank off.
-    is_over: bool = False
+    is_monitoring_off: bool = False
 
     @property
     def waits_since(self) -> float | None:
@@ -312,7 +312,7 @@ class HangJudge:
             add(Mechanism.STOPPED, rank.state_since, self._policy.stopped_s)
         if view.state == _UNINTERRUPTIBLE:
             add(Mechanism.UNINTERRUPTIBLE, rank.state_since, self._policy.uninterruptible_s)
-        if view.is_over:
+        if view.is_monitoring_off:
             return clocks
         if not view.has_shown_life:
             add(Mechanism.INITIAL, rank.spawned_at, self._policy.initial_s)
@@ -320,7 +320,7 @@ class HangJudge:
             add(Mechanism.HEARTBEAT, heartbeat_since, self.limits.limit(HEARTBEAT))
         for section in view.sections:
             # Such a section is timed here only if its limit was given or calculated.
-            if section.is_judged and self.limits.is_learned(section.name):
+            if section.is_judged and self.limits.is_left_to_learning(section.name):
                 continue
             limit_s = self.limits.limit(section.name, section.is_mixed or section.is_cold)
             add(Mechanism.SECTION, section.since, limit_s, section.name)
@@ -330,7 +330,7 @@ class HangJudge:
 
     def _heartbeat_since(self, view: View) -> float | None:
         """Return the start of the heartbeat timeout, or None if it is not running (R2)."""
-        if view.heartbeat_at is None or not self.limits.is_learned(HEARTBEAT):
+        if view.heartbeat_at is None or not self.limits.is_left_to_learning(HEARTBEAT):
             return view.heartbeat_at
         if view.sections:
             return None
@@ -425,7 +425,7 @@ class HangJudge:
         if overdue:
             return overdue
         # A blocker within its own limits is left alone. One without limits is judged by `clock`.
-        unlimited = [blocker for blocker in blockers if not self._has_limit(blocker)]
+        unlimited = [blocker for blocker in blockers if not self._is_judged_by_own_limits(blocker)]
         return [
             self._declare_hung(blocker, clock, now, blamed_by=rank.number) for blocker in unlimited
         ]
@@ -438,10 +438,12 @@ class HangJudge:
         if clock.mechanism in (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE):
             return []
         others = [rank for rank in self._ranks_not_hung() if rank is not waiter]
-        active = [rank for rank in others if rank.view.has_shown_life and not rank.view.is_over]
+        active = [
+            rank for rank in others if rank.view.has_shown_life and not rank.view.is_monitoring_off
+        ]
         return [rank for rank in active if _is_blocked_by(waiter, rank, clock)]
 
-    def _has_limit(self, rank: _Rank) -> bool:
+    def _is_judged_by_own_limits(self, rank: _Rank) -> bool:
         """Return whether the rank is to be judged by its own limits (R5).
 
         That is so if one of its timeouts is running. It is also so in a section whose limit was set

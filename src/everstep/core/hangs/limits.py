@@ -96,16 +96,13 @@ class Limits:
             return learned.seconds(policy.safety_factor, policy.mixed_floor_s)
         return learned.seconds(policy.safety_factor, policy.floor_s)
 
-    def is_learned(self, key: str) -> bool:
-        """Return whether this limit is left to learning, since nobody gave or calculated it.
-
-        It does not tell whether a limit has been learned yet. That is `key in self._learned`.
-        """
+    def is_left_to_learning(self, key: str) -> bool:
+        """Return whether this limit is left to learning, since nobody gave or calculated it."""
         return key not in self._calculated and key not in self._policy.given
 
     def is_unlimited_on_purpose(self, key: str) -> bool:
         """Return whether the user or a script has set this limit to None."""
-        return self.limit(key) is None and not self.is_learned(key)
+        return self.limit(key) is None and not self.is_left_to_learning(key)
 
     def shortest(self) -> float | None:
         """Return the shortest limit that is now in force."""

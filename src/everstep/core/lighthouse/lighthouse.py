@@ -463,10 +463,10 @@ class LighthouseMachine:
         if not state.is_current(member):
             # A waiting joiner leaves by itself. One that is just entering the quorum asks again.
             return []
-        # A repeated request matters only if it allows no wait. It then cuts short the wait that an
-        # earlier request has begun.
         if member in state.leaving:
-            if successor_wait_s:
+            # A repeated request matters only if it allows no wait.
+            cuts_earlier_wait_short = not successor_wait_s
+            if not cuts_earlier_wait_short:
                 return []
             awaits_successor = self._reconfigurer.successor_deadline is not None
             if not awaits_successor and not self._reconfigurer.is_stopped:

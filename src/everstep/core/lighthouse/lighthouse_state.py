@@ -505,7 +505,7 @@ class JobState:
         self.epoch = epoch
         self.seq = 0
 
-    def take_over(self, quorum: Quorum, branch: Branch) -> None:
+    def adopt_branch(self, quorum: Quorum, branch: Branch) -> None:
         """Replace the record's quorums by the strangers' `quorum`, the last one of `branch`."""
         self.forget_quorums()
         self.lighthouse = branch.lighthouse
@@ -592,7 +592,7 @@ class JobState:
         self.round = None
         self.latest_proposal = None
         self.is_founding = False
-        # The cache is reset, since a quorum that is taken over from another record may have the
+        # The cache is reset, since a quorum that is adopted from another record may have the
         # same id as the cached one.
         self._cache_key = (None,)
         self._cached_members = {}

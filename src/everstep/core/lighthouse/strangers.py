@@ -17,7 +17,7 @@ state of the lighthouse's current quorum:
 
 - If a connected member holds the served state, that and the strangers' state are *rivals*. The
   operator chooses between them.
-- If none does, the lighthouse *takes over* the strangers' newest quorum: it makes that quorum the
+- If none does, the lighthouse *adopts* the strangers' newest quorum: it makes that quorum the
   current one in its record.
 
 States are compared by their *branch*, the sequence of quorums that led to them (core/branches.py).
@@ -127,7 +127,7 @@ class Strangers:
         newest, why = self._branch_to_take_over(now)
         if newest is not None:
             # The process is judged again: it is now a member, left out, or a rival.
-            out += self._take_over(newest, now)
+            out += self._adopt_branch(newest, now)
             refusal, more = self._judge_state(hello, branch, now)
             return refusal, out + more
         detail = f"{why}. Group {name} keeps its state meanwhile"
@@ -352,7 +352,7 @@ class Strangers:
         return next((q for q in quorums if q is not None and q.id == branch.newest), None)
 
     def _branch_to_take_over(self, now: float) -> tuple[Branch | None, str]:
-        """Return the branch whose last quorum can be taken over now, or None and the reason."""
+        """Return the branch whose last quorum can be adopted now, or None and the reason."""
         state = self._state
         strangers = list(state.strangers.values())
         # If the record has a quorum, only a state that this quorum does not continue may replace
@@ -419,7 +419,7 @@ class Strangers:
                 return False
         return True
 
-    def _take_over(self, branch: Branch, now: float) -> list[Effect]:
+    def _adopt_branch(self, branch: Branch, now: float) -> list[Effect]:
         """Adopt the last quorum of this branch. Every connected process must say Hello again."""
         state = self._state
         config = self._state.config
@@ -438,7 +438,7 @@ class Strangers:
         out += self._close_links("the lighthouse takes over a running job: say Hello again")
         for hello in hellos:
             self._advance_ids_past(hello)
-        state.take_over(quorum, branch)
+        state.adopt_branch(quorum, branch)
         for member in quorum.member_ids:
             is_gone = member.replica_id in state.gone
             timeout_s = config.gone_return_timeout_s if is_gone else config.return_timeout_s
@@ -505,7 +505,7 @@ class Strangers:
         """Keep this group's state, as the operator has chosen.
 
         The other states are marked as obsolete. Strangers with such a state drop it after their
-        next Hello. If a stranger's state is kept, the lighthouse takes over that stranger's quorum.
+        next Hello. If a stranger's state is kept, the lighthouse adopts that stranger's quorum.
         """
         state = self._state
         if not self.can_keep(group, now):
@@ -525,7 +525,7 @@ class Strangers:
         if chosen is None:
             return [state.persist(), *out]
         state.mark_obsolete(state.issued)
-        return out + self._take_over(kept, now)
+        return out + self._adopt_branch(kept, now)
 
     def give_all_up(self) -> None:
         """Mark all existing state as obsolete, since the operator starts a new history."""

@@ -417,7 +417,7 @@ class Replica(ReplicaState):
             self.lineage = switch.founding
             self._has_older_state = False
             self.attempt = 0
-        self.has_dropped = False
+        self.may_have_voted_without_state = False
         self._change_phase(Transition.STATE_TAKEN)
         self._enter(next_quorum)
         fields = {"quorum": str(next_quorum.id), "members": len(next_quorum.members)}
@@ -455,7 +455,7 @@ class Replica(ReplicaState):
         self.member = MemberId(self.config.replica_id, message.incarnation)
         self._drop_state()
         # The new incarnation has been in no quorum, so it has voted in none.
-        self.has_dropped = False
+        self.may_have_voted_without_state = False
         self.waiting_for = f"an invitation to rejoin ({message.detail})"
         return out + self._send(self.hello())
 
@@ -597,7 +597,7 @@ class Replica(ReplicaState):
 
     def _become_whole(self) -> None:
         """Forget the earlier failures to join, now that this member is whole."""
-        self.has_dropped = False
+        self.may_have_voted_without_state = False
         self._setbacks.clear()
         self.needs_all_at_once = False
 
@@ -657,7 +657,7 @@ class Replica(ReplicaState):
         self.is_partial = self.rank in self.partial
         if self.is_partial:
             # From now on steps commit with this partial member's vote, though it reports no state.
-            self.has_dropped = True
+            self.may_have_voted_without_state = True
         else:
             self._become_whole()
         self._change_phase(Transition.STATE_TAKEN)
@@ -787,7 +787,7 @@ class Replica(ReplicaState):
         # This group's weights are the wrong ones.
         aborts = self._leave_quorum()
         self._drop_state()
-        self.has_dropped = True
+        self.may_have_voted_without_state = True
         self.waiting_for = "an invitation to recover the state of the other groups"
         return [*aborts, *out]
 

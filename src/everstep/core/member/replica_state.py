@@ -199,8 +199,9 @@ class ReplicaState:
         self._dropped_attempt: DroppedAttempt | None = None
         # It reports no state, but steps may have committed with its vote. Either it has dropped
         # weights that differed, or it runs or ran along. Without this flag, the lighthouse would
-        # conclude from "no state" that its quorum has committed no step (P1).
-        self.has_dropped = False
+        # conclude from "no state" that its quorum has committed no step (P1). A Report sends it as
+        # `has_dropped`.
+        self.may_have_voted_without_state = False
 
         self._init_running_along()
         self._init_end()
@@ -547,7 +548,7 @@ class ReplicaState:
             vote=self.vote,
             tag=self.tag,
             voted_for=self.voted_for if self.phase is Phase.VOTING else None,
-            has_dropped=self.has_dropped,
+            has_dropped=self.may_have_voted_without_state,
             newest=max(self._known_quorums, default=None),
             is_away=self.is_away,
         )

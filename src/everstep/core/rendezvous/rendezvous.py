@@ -303,7 +303,9 @@ class RendezvousMachine:
             # Usually a spare of another group fills a vacancy only after a wait, in case the
             # group's own node comes (vacancies.py). An excluded node will not be back, so backdate
             # the vacancy to skip that wait.
-            self._vacancies.set_lacking(self._config.group, self._rounds.lacking(), now=-math.inf)
+            self._vacancies.set_lacking(
+                self._config.group, self._rounds.recount_lacking(), now=-math.inf
+            )
         elif not self._roster.nodes:
             # The last node has left on purpose, so nobody is to take its place. With a minimum of
             # 0 nodes, the group has no vacancy.
@@ -511,10 +513,10 @@ class RendezvousMachine:
         """
         group = self._config.group
         node = self._rounds.idle_node()
-        self._vacancies.set_lacking(group, self._rounds.lacking(), now)
+        self._vacancies.set_lacking(group, self._rounds.recount_lacking(), now)
         if node is None or node.link is None:
             return []
-        if not self._rounds.lacking():
+        if not self._rounds.recount_lacking():
             # This group does not need the node, so it may also go to a group that nobody uses yet.
             self._vacancies.open_unused(node.spec.groups_to_choose_from, node.spec.min_nodes, now)
         needed_in = self._vacancies.claim(group, node.spec.last_call_s, now)
@@ -525,7 +527,7 @@ class RendezvousMachine:
         out: list[Effect] = [SendToNodes(refusal, (node.link,))]
         out += self._remove(node, f"group {needed_in} lacks a node", now)
         # Count again, now that this group has one node fewer.
-        self._vacancies.set_lacking(group, self._rounds.lacking(), now)
+        self._vacancies.set_lacking(group, self._rounds.recount_lacking(), now)
         return out
 
     def _exclude(self, name: str, reason: str) -> list[Effect]:

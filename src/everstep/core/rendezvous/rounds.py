@@ -71,8 +71,8 @@ class Rounds:
         self.stage = Stage.FORMING
         # The rendezvous is closed, so there is no next round.
         self.is_closed = False
-        # The nodes' `min_nodes`, as `lacking` last saw it. It is kept when all nodes are lost, so
-        # that the group still asks for replacements.
+        # The nodes' `min_nodes`, as `recount_lacking` last saw it. It is kept when all nodes are
+        # lost, so that the group still asks for replacements.
         self.min_nodes_wanted = 0
 
         # These describe the round that is HOSTING or COMPLETE.
@@ -240,8 +240,11 @@ class Rounds:
         room = max(0, self._shared_spec.max_nodes - self.size)
         return min(len(self._barrier.arrived), room)
 
-    def lacking(self) -> int:
-        """Return how many more nodes the next round needs, beyond those here or expected back."""
+    def recount_lacking(self) -> int:
+        """Return how many more nodes the next round needs, beyond those here or expected back.
+
+        This also brings `min_nodes_wanted` up to date.
+        """
         if self._roster.nodes:
             self.min_nodes_wanted = self._shared_spec.min_nodes
         if self.stage is not Stage.FORMING:
@@ -258,7 +261,7 @@ class Rounds:
         if not self._barrier.arrived:
             return None
         is_spare = self.stage is Stage.COMPLETE and not self._waiting_count()
-        if not is_spare and not self.lacking():
+        if not is_spare and not self.recount_lacking():
             return None
         node = self._roster.nodes[next(reversed(self._barrier.arrived))]
         return node if node.spec.any_group and node.link is not None else None

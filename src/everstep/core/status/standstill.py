@@ -64,15 +64,15 @@ def who_holds_up(job: Job) -> str:
     ": the others wait for group 2 at train.py:17".
     """
     members = _members(job)
-    busy = [row for row in members if row["activity"] != "waiting"]
-    if not busy:
+    not_waiting = [row for row in members if row["activity"] != "waiting"]
+    if not not_waiting:
         return ""
-    culprit = busy[0]
+    culprit = not_waiting[0]
     name = culprit["replica_id"]
     where = _place_clause(culprit, " ")
     if culprit["section"]:
         where += f" (in {culprit['section']})"
-    if len(busy) < len(members):
+    if len(not_waiting) < len(members):
         return f": the others wait for group {name}{where}"
     # No member waits, so none is to blame. Say only where the first one is.
     return f": group {name} is{where}" if culprit.get("place") else ""
