@@ -113,7 +113,7 @@ class Conductor(Engine):
     """Stands where the Manager's engine stands, and lets every reduction through: nothing fails here."""
 
     def __init__(self, group: ProcessGroupWithVotes) -> None:
-        comparison = Comparison(0, levels=False)
+        comparison = Comparison(0, levels_without_majority=False)
         super().__init__({}, comparison, init_sync=False, host=None, drain_on_sigterm=False)
         self._group = group
         self._journal = StepJournal()

@@ -105,7 +105,7 @@ def test_a_result_that_was_received_from_peers_leaves_no_buffer_behind(
     lacking = reduction_of(bucket, 2.0)
     lacking.issue(group, ALONE)
     group.operations[0].has_ended = True
-    received = lacking.clear()
+    received = lacking.buffer_to_overwrite()
     assert not received.any()
     lacking.release()
     reduction_of(bucket, 3.0).issue(group, ALONE)

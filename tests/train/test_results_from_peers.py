@@ -34,7 +34,7 @@ def one_has_it_and_gives_it_to_the_other(has: Reduction, lacks: Reduction) -> No
         reduction.issue(RankOf(rank), PAIR)
     has.result().add_(lacks.result())
     has.hand_over()
-    received = lacks.clear().view(torch.uint8)
+    received = lacks.buffer_to_overwrite().view(torch.uint8)
     torch.maximum(received, has.result().view(torch.uint8), out=received)
     lacks.hand_over()
 

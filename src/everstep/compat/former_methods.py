@@ -130,7 +130,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
 
     @property
     def has_begun(self) -> bool:
-        return self._engine.has_begun
+        return self._engine.has_ever_begun
 
     @property
     def has_begun_batch(self) -> bool:

@@ -63,16 +63,13 @@ def takes_before_step(decide: Callable[P, T]) -> Callable[P, T]:
     return adapted  # type: ignore[return-value]
 
 
-def run_before_step(manager: Any, before_step: Callable[[], object]) -> None:
-    """Call `before_step` as 0.1.0 did: when all reductions of the step have their results.
-
-    `manager` is a Manager or its Engine. Both have the methods that are called here.
-    """
+def run_before_step(manager_or_engine: Any, before_step: Callable[[], object]) -> None:
+    """Call `before_step` as 0.1.0 did: when all reductions of the step have their results."""
     say_outdated("before_step", "call that function yourself, between backward() and step()")
-    manager.start_step()
-    manager.end_batches()
-    if manager.has_open_step:
-        manager.complete_reductions()
+    manager_or_engine.start_step()
+    manager_or_engine.end_batches()
+    if manager_or_engine.has_open_step:
+        manager_or_engine.complete_reductions()
     before_step()
 
 

@@ -115,7 +115,7 @@ class Advice:
         def warn(text: str) -> None:
             # All groups run the same script, so one warning from the main rank is enough. Before
             # the first step the main rank is not known for sure, so rank 0 of each group warns.
-            is_main_unknown = not engine.has_begun and presence.group_rank == 0
+            is_main_unknown = not engine.has_ever_begun and presence.group_rank == 0
             if engine.is_main() or is_main_unknown:
                 self._warn("%s", text)
 

@@ -183,7 +183,7 @@ class GradientReduction:
         assert self._buffer is not None
         return self._buffer.reduced
 
-    def clear(self) -> torch.Tensor:
+    def buffer_to_overwrite(self) -> torch.Tensor:
         """Return a buffer of zeros, to receive the result from other members after a failure.
 
         The buffer is new, and `release` never puts it into the pool. This object has no Work for

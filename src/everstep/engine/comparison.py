@@ -108,7 +108,11 @@ class Comparison:
     """
 
     def __init__(
-        self, within: int = WITHIN_STEPS, *, levels: bool = False, host: str = "cpu"
+        self,
+        within: int = WITHIN_STEPS,
+        *,
+        levels_without_majority: bool = False,
+        host: str = "cpu",
     ) -> None:
         if within < 0:
             raise ValueError(f"within={within} steps; use 1 or more, or 0 for no comparison")
@@ -116,7 +120,7 @@ class Comparison:
         self._host = host
         # This is the Manager's `on_difference="level"`: if nobody can tell whose weights are right,
         # all members take over those of rank 0, instead of stopping.
-        self.levels = levels
+        self.levels_without_majority = levels_without_majority
         self._parameters = WatchedParameters(within, host)
         # The step at which this member began to compare.
         self._first_step: int | None = None
@@ -134,7 +138,11 @@ class Comparison:
 
     def another(self) -> "Comparison":
         """Return a comparison with the same settings, which watches nothing yet."""
-        return Comparison(self._within_steps, levels=self.levels, host=self._host)
+        return Comparison(
+            self._within_steps,
+            levels_without_majority=self.levels_without_majority,
+            host=self._host,
+        )
 
     def modules(self) -> dict[str, torch.nn.Module]:
         """Return the watched modules, by their names."""
@@ -150,7 +158,11 @@ class Comparison:
         They do not if nothing is compared, if differences are levelled anyway, or if the members
         are known to round differently.
         """
-        return self._within_steps > 0 and not self.levels and self._levelled_at is None
+        return (
+            self._within_steps > 0
+            and not self.levels_without_majority
+            and self._levelled_at is None
+        )
 
     def parameters(self) -> list[Tensor]:
         return [watched.parameter for watched in self._parameters.look_again().watched]

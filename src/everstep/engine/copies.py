@@ -107,8 +107,9 @@ class Copies:
             return
         odd_ranks = ", ".join(names[rank] for rank in finding.differing)
         what = f"{finding.what} ({odd_ranks})" if odd_ranks else finding.what
-        # `levels` is True with `on_difference="level"`.
-        may_overwrite = finding.verdict is Verdict.ROUNDING or self._comparison.levels
+        may_overwrite = (
+            finding.verdict is Verdict.ROUNDING or self._comparison.levels_without_majority
+        )
         if not may_overwrite:
             raise ReplicasDiffer(_COPIES_DIFFER.format(what))
         if self.siblings.rank == 0 and not self._has_warned:

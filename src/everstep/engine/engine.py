@@ -212,7 +212,7 @@ class Engine:
         presence = make_presence(settings, self._replica_config(settings), self._host)
         presence.__enter__()
         self._presence = presence
-        self.holdings.start(presence.siblings, is_one_world=is_placed_by_launcher)
+        self.holdings.start(presence.siblings, is_placed_by_launcher=is_placed_by_launcher)
         self.own_count.manager_starts()
         self.times.begin(presence.replica.stopwatch)
         recovery = Recovery(presence, self.live_state, self.comparison)
@@ -294,7 +294,7 @@ class Engine:
         return quorum is not None and any(member.has_returned for member in quorum.members)
 
     def _end_without_error(self, presence: Presence) -> None:
-        if self._has_optimizer and not self.has_begun:
+        if self._has_optimizer and not self.has_ever_begun:
             presence.log.warning(
                 "the script ends without a step: its loop got no batch. With drop_last=True a "
                 "dataset that is smaller than a batch yields no batch"
@@ -356,7 +356,7 @@ class Engine:
         at the next forward pass or vote.
         """
         self.comparison.watch(name, save if owner is None else owner)
-        self.live_state.register(name, save, load, may_replace=self.has_begun)
+        self.live_state.register(name, save, load, may_replace=self.has_ever_begun)
 
     def load_unless_forward_follows(self, name: str) -> None:
         """Give the job's state to a part that the script has just registered, and may use at once.
@@ -379,7 +379,7 @@ class Engine:
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
         if self.live_state.has_checkpointer:
             raise ConfigError("this manager has a Checkpointer already")
-        if self.has_begun:
+        if self.has_ever_begun:
             raise ConfigError(
                 "make the Checkpointer before the first step: the job may begin with a checkpoint"
             )
@@ -409,7 +409,7 @@ class Engine:
         self.save_after_epoch()
         self.be_in_step()
 
-    def step_for_script(self) -> int:
+    def current_step_as_entrance(self) -> int:
         """Return `current_step()`. If this call is the loop's condition, joiners enter here."""
         if self._presence is not None and not self.has_open_step and self._entrances.is_condition():
             self._entrances.note_entrance()
@@ -418,7 +418,7 @@ class Engine:
                 self.be_in_step()
         return self.current_step()
 
-    def before_forward(self) -> None:
+    def begin_step_for_forward(self) -> None:
         """Begin the step, because a forward pass with gradients is about to run."""
         self._begin_unless_entrance_follows()
         if not self._awaits_entrance:
@@ -442,7 +442,7 @@ class Engine:
             return True
         # This group may also have been left out since the last vote. Only a group of one rank may
         # act on that (`_is_left_out_within_iteration` says why).
-        return self.has_begun and self.presence.group_size == 1 and self.stepper.is_left_out
+        return self.has_ever_begun and self.presence.group_size == 1 and self.stepper.is_left_out
 
     def _handle_missing_entrance(self) -> None:
         """Stop waiting for the expected entrance, since the script reduces or votes without it."""
@@ -463,7 +463,7 @@ class Engine:
         While this group sits out, it begins no step.
         """
         self._awaits_entrance = False
-        if not self.has_begun:
+        if not self.has_ever_begun:
             self.stepper.runs_along = self._can_run_along
             for prepare in self._preparations:
                 prepare()
@@ -512,7 +512,7 @@ class Engine:
         if self._first_zero_grad == place:
             self._begin_unless_entrance_follows()
 
-    def step_to_make(self, count: int) -> int:
+    def begin_step_below(self, count: int) -> int:
         """Return the job's step, and begin the next one unless the job has made `count` steps.
 
         `manager.steps(count)` calls this before each iteration.
@@ -595,7 +595,7 @@ class Engine:
         """Average the accumulated gradients now, in case the last batch had no backward pass."""
         # A script may iterate over the batches without training on any, as `list(batches)` does.
         if self.has_begun_batch:
-            self.modules.average()
+            self.modules.average_gradients()
 
     def allreduce(self, tensor: torch.Tensor, op: str, copies: Copies | None = None) -> AllReduce:
         """Reduce a tensor of the script's with the same rank of the other groups.
@@ -694,14 +694,14 @@ class Engine:
         self._handle_missing_entrance()
         # At the first vote after a transfer, this raises if the script has not registered all parts
         # of the state. A group that runs along or sits out is exempt: it may register them later.
-        self.live_state.end_first_step(runs_along=self._steps_to_sit_out > 0 or self.runs_along_now)
+        self.live_state.drop_recovered(runs_along=self._steps_to_sit_out > 0 or self.runs_along_now)
         self._entrances.step_made()
         self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
         self._turns.take(turn)
         # Warn if the script's loop has a fixed start, although this process began after step 0.
         self.own_count.check_loop(self.known_step(), self.presence)
         self.uneven_passes.close(holds_state=not self.runs_along_now)
-        self.modules.average()
+        self.modules.average_gradients()
         self.modules.flush()
         self.samples.before_vote()
 
@@ -774,7 +774,7 @@ class Engine:
         is_within_backward = backward_pass_id() >= 0
         if self.has_open_step or is_within_backward:
             self.modules.refuse_early_step(optimizer)
-        elif not self.has_begun and self._is_first_local_step(optimizer):
+        elif not self.has_ever_begun and self._is_first_local_step(optimizer):
             # Join now. Joining later would overwrite this update with the first group's weights.
             self.be_in_step()
 
@@ -847,7 +847,7 @@ class Engine:
         return self.presence.timekeeper.loading()
 
     def note_forward(self) -> None:
-        """Note that a forward pass in training mode begins. `before_forward` begins the step."""
+        """Note that a forward pass in training mode begins, for the timing of the step."""
         self.presence.timekeeper.note_forward()
 
     def note_evaluation(self) -> None:
@@ -880,9 +880,9 @@ class Engine:
         return self._presence is not None
 
     @property
-    def has_begun(self) -> bool:
+    def has_ever_begun(self) -> bool:
         """Whether this group has begun its first step, and so has taken over the job's state."""
-        return self._stepper is not None and self._stepper.has_begun
+        return self._stepper is not None and self._stepper.has_ever_begun
 
     @property
     def runs_along_now(self) -> bool:
@@ -906,13 +906,13 @@ class Engine:
 
     def current_step(self) -> int:
         """Return the job's step. If the script has an optimizer, join the job to learn it."""
-        if self._presence is not None and not self.has_begun and self._has_optimizer:
+        if self._presence is not None and not self.has_ever_begun and self._has_optimizer:
             self.be_in_step()
         return self.known_step()
 
     def known_step(self) -> int:
         """Return how many committed steps this group knows of. This never joins."""
-        if self._presence is None or not self.has_begun:
+        if self._presence is None or not self.has_ever_begun:
             return self._last_step
         with self._presence.changed:
             step = self._presence.replica.step

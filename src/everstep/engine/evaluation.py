@@ -109,18 +109,19 @@ class Evaluation:
         members: tuple[MemberId, ...],
         name: str,
         settle: Callable[[], None],
-        copies: Siblings | None = None,
+        siblings_with_copies: Siblings | None = None,
         listeners: tuple[MemberId, ...] = (),
         times_stepped_aside: int = 0,
     ) -> None:
         """`members` have made the last step. `name` is the same on all of them, and is unique.
 
-        `settle` makes this member enter the new quorum after a failure. `copies` connects the ranks
-        of this group, if each holds the whole model. `listeners` only receive the result.
+        `settle` makes this member enter the new quorum after a failure. `siblings_with_copies`
+        connects the ranks of this group, if each holds the whole model. `listeners` only receive
+        the result.
         `times_stepped_aside` counts the earlier evaluations in which this process was alone.
         """
         self.times_stepped_aside = times_stepped_aside
-        self._copies = copies
+        self._siblings_with_copies = siblings_with_copies
         self._presence = presence
         self._settle = settle
         self._name = name
@@ -165,9 +166,9 @@ class Evaluation:
             # with copies, they alternate: rank 0 takes 1, 7, ... and rank 1 takes 4, 10, ...
             first = number
             stride = self._share_count
-            if self._copies is not None:
-                first += stride * self._copies.rank
-                stride *= self._copies.size
+            if self._siblings_with_copies is not None:
+                first += stride * self._siblings_with_copies.rank
+                stride *= self._siblings_with_copies.size
             batches: Iterable[Any] = (
                 itertools.islice(loader, first, None, stride)
                 if indices is None
@@ -187,8 +188,8 @@ class Evaluation:
                     "same loader"
                 )
         all_shares = [shares[number] for number in range(self._share_count)]
-        if self._copies is not None:
-            all_shares = self._gather_from_ranks(self._copies, all_shares)
+        if self._siblings_with_copies is not None:
+            all_shares = self._gather_from_ranks(self._siblings_with_copies, all_shares)
         totals = [
             torch.tensor(share.sums, dtype=torch.float64, device="cpu").view(share.shape)
             for share in all_shares
@@ -233,7 +234,7 @@ class Evaluation:
             return self._shares_on_all_ranks({})
         # The loop below may evaluate the share again. Ranks that hold parts of the model would all
         # have to do that together, and they have no way to agree on it.
-        may_try_again = self._copies is not None or self._presence.group_size == 1
+        may_try_again = self._siblings_with_copies is not None or self._presence.group_size == 1
         shares: dict[int, Share] = {}
         # `source` is the member that sends its buffers. The loop repeats only if that one fails.
         for source in range(self._share_count):
@@ -268,7 +269,7 @@ class Evaluation:
         `run` then evaluates the same missing shares on all ranks of this group.
         """
         missing = [number for number in range(self._share_count) if number not in shares]
-        if self._copies is None:
+        if self._siblings_with_copies is None:
             missing = self._missing_on_any_rank(missing)
         return {number: share for number, share in shares.items() if number not in missing}
 
@@ -392,11 +393,11 @@ class Evaluation:
                     found[number] = values[their_place]
         return found
 
-    def _gather_from_ranks(self, copies: Siblings, own: list[Share]) -> list[Share]:
+    def _gather_from_ranks(self, siblings: Siblings, own: list[Share]) -> list[Share]:
         """Return the shares of every rank's part. Raises ConfigError if their batches differ."""
         found = [
             share
-            for value in copies.gather(msgspec.msgpack.encode(own), self._settle_after_failure)
+            for value in siblings.gather(msgspec.msgpack.encode(own), self._settle_after_failure)
             for share in msgspec.msgpack.decode(value, type=list[Share])
         ]
         if any(share.order != own[0].order for share in found):

@@ -248,7 +248,7 @@ class StepHeader:
     def result(self) -> torch.Tensor:
         return self._rows
 
-    def clear(self) -> torch.Tensor:
+    def buffer_to_overwrite(self) -> torch.Tensor:
         self._rows = torch.zeros_like(self._rows)
         return self._rows
 

@@ -98,19 +98,20 @@ class Holdings:
         # This makes the ranks' copies equal, and checks that they stay so. It is None if the group
         # has one rank, or if the Manager is not running.
         self._copies: Copies | None = None
-        self._is_one_world = False
+        self._is_placed_by_launcher = False
         # This is True as long as `_compare_unclear` may still find a reason to warn.
         self._must_compare_unclear = False
         self._commits = 0
 
-    def start(self, siblings: Siblings | None, *, is_one_world: bool) -> None:
+    def start(self, siblings: Siblings | None, *, is_placed_by_launcher: bool) -> None:
         """Forget earlier decisions, since the Manager starts.
 
         `siblings` is the connection to the group's other ranks, or None if there are none.
-        `is_one_world` is True if the script has passed no lighthouse, group id or group size to its
-        Manager. Only then may `ask_for_groups` have the agent divide the workers differently.
+        `is_placed_by_launcher` is True if the script has passed no lighthouse, group id or group
+        size to its Manager. Only then may `ask_for_groups` have the agent divide the workers
+        differently.
         """
-        self._is_one_world = is_one_world
+        self._is_placed_by_launcher = is_placed_by_launcher
         self._copies = None if siblings is None else Copies(siblings, self._comparison.another())
         # `siblings.gather` goes through a store, which serves MEMBERS_MAX ranks at most.
         self._must_compare_unclear = siblings is not None and siblings.size <= MEMBERS_MAX
@@ -177,7 +178,7 @@ class Holdings:
         If the agent does so, this call does not return (regrouping.py).
         """
         has_parts = any(held.declared is Holding.PARTS for held in self._held.values())
-        if self._is_one_world and not has_parts and not dist.is_initialized():
+        if self._is_placed_by_launcher and not has_parts and not dist.is_initialized():
             start_again_as_groups()
 
     def state_replaced(self) -> None:

@@ -31,7 +31,7 @@ class Reduction(Protocol):
         It has the same bytes on every member, from the work's success until `release`.
         """
 
-    def clear(self) -> torch.Tensor:
+    def buffer_to_overwrite(self) -> torch.Tensor:
         """Return the result's buffer, for the caller to overwrite, e.g. with a peer's result.
 
         Its content is undefined. If a collective that a failure has interrupted may still write to
@@ -71,7 +71,7 @@ class TensorReduction:
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
         assert self._input is not None, "its result is final"
-        self.clear().copy_(self._input)
+        self.buffer_to_overwrite().copy_(self._input)
         self._member_count = len(quorum.members)
         self._work = group.allreduce(self._buffer, self._op)
         return self._work
@@ -79,7 +79,7 @@ class TensorReduction:
     def result(self) -> torch.Tensor:
         return self._buffer
 
-    def clear(self) -> torch.Tensor:
+    def buffer_to_overwrite(self) -> torch.Tensor:
         # An operation that was abandoned may still write to its buffer.
         if self._work is not None and not self._work.is_completed():
             self._buffer = torch.empty_like(self._buffer)
@@ -245,7 +245,7 @@ class StepJournal:
                 content = result.clone() if position < own_units else torch.zeros_like(result)
                 group.allreduce(content.view(-1).view(torch.uint8), ReduceOp.MAX).wait()
                 if position >= own_units:
-                    reduction.clear().copy_(content)
+                    reduction.buffer_to_overwrite().copy_(content)
 
     def made_by(self) -> bytes:
         """Return bytes that say how the step's results came about, for the lineage.

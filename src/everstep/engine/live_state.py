@@ -173,7 +173,7 @@ class LiveState:
         """Whether the state that was taken over has parts that the script has not made yet."""
         return any(name not in self._parts for name in self._recovered)
 
-    def check_place(self, name: str, load: Load) -> None:
+    def check_still_registered(self, name: str, load: Load) -> None:
         """Raise ConfigError if another object has since been registered under the caller's `name`.
 
         The caller identifies itself by `load`, the function that it has registered.
@@ -282,7 +282,7 @@ class LiveState:
             _, load = self._parts[name]
             load(part)
 
-    def end_first_step(self, *, runs_along: bool = False) -> None:
+    def drop_recovered(self, *, runs_along: bool = False) -> None:
         """Drop the recovered state. Raises ConfigError if the script has not made all its parts.
 
         The engine calls this before every vote, but only the first call after `load` has work to

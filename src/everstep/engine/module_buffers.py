@@ -254,7 +254,7 @@ class Broadcast:
     def result(self) -> torch.Tensor:
         return self._sum
 
-    def clear(self) -> torch.Tensor:
+    def buffer_to_overwrite(self) -> torch.Tensor:
         self._sum = torch.zeros_like(self._own)
         return self._sum
 

@@ -111,7 +111,7 @@ class Reducer:
         self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
         # Whether all members have the same weights. If the module is wrapped after the first step,
         # this is False until its first forward pass has broadcast them.
-        self._are_weights_shared = not (init_sync and engine.has_begun)
+        self._are_weights_shared = not (init_sync and engine.has_ever_begun)
         self._has_checked_sharding = False
 
         # Before the first pass, `_find_copies` finds out whether this group's ranks hold copies of
@@ -210,9 +210,9 @@ class Reducer:
             # torch.func may have replaced the parameters with stand-ins. Beginning a step may send,
             # load or save the state, so the real parameters are put back for that time.
             with self._stand_ins.set_aside():
-                self._engine.before_forward()
+                self._engine.begin_step_for_forward()
         else:
-            self._engine.before_forward()
+            self._engine.begin_step_for_forward()
         keys_to_report = self.differing
         if self.late_entries.are_awaited:
             self.late_entries.fill_in()
@@ -312,10 +312,10 @@ class Reducer:
 
     # ---- what the engine calls
 
-    def averages(self, parameter: torch.Tensor) -> bool:
+    def has_parameter(self, parameter: torch.Tensor) -> bool:
         return id(parameter) in self._parameter_ids
 
-    def average(self) -> None:
+    def average_gradients(self) -> None:
         """Average the gradients, unless a backward pass has done so in this step.
 
         This is called before the vote. A member whose script has made no backward pass, or whose
@@ -337,13 +337,13 @@ class Reducer:
         return self._parameters
 
     def flush(self) -> None:
-        """Start the broadcast of the buffers. This is called after `average`, before the vote."""
+        """Start the broadcast of the buffers. This follows `average_gradients`, before the vote."""
         if self.late_entries.are_awaited:
             self.late_entries.end_step()
         self.buffers.before_vote(self._copies)
 
-    def step_decided(self, is_committed: bool) -> None:
-        self.buffers.step_decided(is_committed)
+    def step_decided(self, keeps_buffers: bool) -> None:
+        self.buffers.step_decided(keeps_buffers)
         self._pass = None
         self.passes = 0
         self.is_used = False

@@ -229,10 +229,10 @@ class SharedBuffers:
                 Broadcast(this_groups_snapshot, self._engine.is_first_in, kept.receive, what)
             )
 
-    def step_decided(self, is_committed: bool) -> None:
+    def step_decided(self, keeps_buffers: bool) -> None:
         step = self._step
         self._step = _Step()
-        if is_committed:
+        if keeps_buffers:
             self._kept = step.to_keep
         elif step.rollback is not None:
             self.all.write(step.rollback)

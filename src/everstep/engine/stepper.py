@@ -153,9 +153,7 @@ class Stepper:
         self._journal = StepJournal()
         self._attempt = _Attempt()
 
-        # Whether this process has ever begun a step. `replica.has_begun` is something else: it is
-        # True in a follower whose leader has already begun the next attempt.
-        self.has_begun = False
+        self.has_ever_begun = False
         # Whether `reduce_optional` may be used. It becomes False for good if the members' scripts
         # turn out to ask for optional reductions at different points.
         self.makes_optional = True
@@ -183,7 +181,7 @@ class Stepper:
     def is_left_out(self) -> bool:
         """Whether this group has lost its state since its last step, and has not begun another."""
         with self._presence.changed:
-            return self.has_begun and self._begun is None and self._replica.lineage is None
+            return self.has_ever_begun and self._begun is None and self._replica.lineage is None
 
     @property
     def contributions(self) -> Contributions:
@@ -210,7 +208,7 @@ class Stepper:
         with self._presence.changed:
             if self._presence.is_leave_requested or (replica.has_left and not replica.has_begun):
                 raise GroupDrained
-        if not self.has_begun:
+        if not self.has_ever_begun:
             self._prepare_to_join()
         if not self.postpones_checkpoint:
             self.recovery.save_if_due()
@@ -226,7 +224,7 @@ class Stepper:
         first_weights.stop_watching()
         if self.runs_along:
             first_weights.before_joining()
-        self.has_begun = True
+        self.has_ever_begun = True
         newest = self.recovery.checkpoints.newest()
         self._presence.feed(ReadyToJoin(newest, self.runs_along, self._presence.recovery_address))
 
@@ -572,7 +570,7 @@ class Stepper:
             self._presence.log.warning("%s", finding.text)
         has_no_majority = finding.verdict is Verdict.NO_MAJORITY
         # With `on_difference="level"`, weights without a majority are made equal (*levelled*).
-        levels_without_majority = self._comparison.levels
+        levels_without_majority = self._comparison.levels_without_majority
         difference = Difference.NONE
         if finding.verdict is Verdict.ROUNDING or (has_no_majority and levels_without_majority):
             # All members take over the weights of the first one.

@@ -20,17 +20,17 @@ class Reducer(Passes, Protocol):
     # Whether the module has made a forward pass for training since the last vote.
     is_used: bool
 
-    def averages(self, parameter: torch.Tensor) -> bool:
+    def has_parameter(self, parameter: torch.Tensor) -> bool:
         """Return whether this is one of the module's parameters."""
 
-    def average(self) -> None:
+    def average_gradients(self) -> None:
         """Average the gradients, unless a backward pass has done so in this step."""
 
     def flush(self) -> None:
         """Issue the remaining reductions before the vote, such as the broadcast of the buffers."""
 
-    def step_decided(self, is_committed: bool) -> None:
-        """Keep the buffers if the step has committed, and else restore their earlier values."""
+    def step_decided(self, keeps_buffers: bool) -> None:
+        """Keep the module's buffers, or restore the values that they had before the step."""
 
     def remove_hooks(self) -> None:
         """Remove the hooks from the module."""
@@ -70,25 +70,27 @@ class WrappedModules:
     def in_order(self) -> list[Reducer]:
         return list(self._reducers.values())
 
-    def average(self) -> None:
+    def average_gradients(self) -> None:
         for reducer in self._reducers.values():
-            reducer.average()
+            reducer.average_gradients()
 
     def flush(self) -> None:
         for reducer in self._reducers.values():
             reducer.flush()
 
     def step_decided(self, *, keeps_buffers: bool) -> None:
-        """Keep the modules' buffers, or restore the values that they had before the step."""
-        # The reducers call this argument `is_committed`. But it is also True if the script itself
-        # has skipped the update, as a GradScaler does.
+        """Keep the modules' buffers, or restore the values that they had before the step.
+
+        They are kept if the step has committed, or if the script itself has skipped the update, as
+        a GradScaler does.
+        """
         for reducer in self._reducers.values():
             reducer.step_decided(keeps_buffers)
 
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
         """Raise ConfigError for a parameter with a gradient that no wrapped module averages."""
         for parameter in parameters:
-            if parameter.grad is None or self.averages(parameter):
+            if parameter.grad is None or self.has_parameter(parameter):
                 continue
             if not self._reducers:
                 raise ConfigError(
@@ -109,7 +111,11 @@ class WrappedModules:
         optimizer's first parameter is checked. Inner steps are allowed (`_is_inner_optimizer`).
         """
         first = next(_parameters_of(optimizer), None)
-        if first is None or not self.averages(first) or self._is_inner_optimizer(optimizer, first):
+        if (
+            first is None
+            or not self.has_parameter(first)
+            or self._is_inner_optimizer(optimizer, first)
+        ):
             return
         raise ConfigError(
             f"{type(optimizer).__name__} steps weights that Everstep trains, before the "
@@ -135,9 +141,9 @@ class WrappedModules:
             return False
         return any(stepped is parameter for each in outer for stepped in _parameters_of(each))
 
-    def averages(self, parameter: torch.Tensor) -> bool:
+    def has_parameter(self, parameter: torch.Tensor) -> bool:
         """Return whether the parameter belongs to a wrapped module."""
-        return any(reducer.averages(parameter) for reducer in self._reducers.values())
+        return any(reducer.has_parameter(parameter) for reducer in self._reducers.values())
 
 
 def _parameters_of(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:

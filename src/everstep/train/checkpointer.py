@@ -128,7 +128,7 @@ class Checkpointer(Checkpoints):
         self._step_to_save: int | None = None
         # The step of the save that was begun last, even if it has failed. After a resume it is the
         # step of the checkpoint.
-        self._saved_step: int | None = None
+        self._last_save_begun_step: int | None = None
         self._latest_save: BackgroundSave | None = None
         self._timeouts_in_a_row = 0
         self._failure: str | None = None
@@ -242,7 +242,7 @@ class Checkpointer(Checkpoints):
         detail = "; it has no digests to check"
         if proof is not None:
             detail = f"; saved {format_time(proof.saved_at)}"
-        self._saved_step, self.saved_at = resumed.step, time.monotonic()
+        self._last_save_begun_step, self.saved_at = resumed.step, time.monotonic()
         self._warn_on_rank_0(
             "the job goes on at step %d, from %s (read in %.1f s%s)",
             resumed.step,
@@ -290,7 +290,7 @@ class Checkpointer(Checkpoints):
         history_digest = files.digest_of(unique_history.encode())
         if self._writer is None or self._writer.ownership.history != history_digest:
             ownership = Ownership(self._storage, history_digest, is_first_rank=self._rank == 0)
-            self._saved_step = None
+            self._last_save_begun_step = None
             self._writer = Writer(
                 storage=self._storage,
                 ownership=ownership,
@@ -348,7 +348,7 @@ class Checkpointer(Checkpoints):
 
     def save(self, state: Mapping[str, object]) -> None:
         self.is_asked_for = False
-        if self._is_unsaved:
+        if self._has_save_to_begin:
             # Rank 0 decides when a checkpoint is due, and does so only after the previous save has
             # completed or failed there. On another rank that save may still run, for example
             # because its storage hangs. Nobody waits for it any more, so cancel it.
@@ -360,7 +360,7 @@ class Checkpointer(Checkpoints):
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         self.is_asked_for = False
         with _not_a_hang():
-            if state is not None and self._is_unsaved:
+            if state is not None and self._has_save_to_begin:
                 self._begin_save(state(), is_last=True)
             while self._latest_save is not None and not self._latest_save.wait(WAIT_SLICE_S):
                 here.heartbeat()
@@ -386,9 +386,9 @@ class Checkpointer(Checkpoints):
         agent_notes.note_saved(last_step)
 
     @property
-    def _is_unsaved(self) -> bool:
+    def _has_save_to_begin(self) -> bool:
         """Whether this group writes the checkpoints, and has begun no save of the last step."""
-        return self._step_to_save is not None and self._step_to_save != self._saved_step
+        return self._step_to_save is not None and self._step_to_save != self._last_save_begun_step
 
     def _begin_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
         assert self._step_to_save is not None
@@ -401,7 +401,7 @@ class Checkpointer(Checkpoints):
         copy = StateCopy(state, self._rank, is_last=is_last)
         default_s = TIMEOUT_BASE_S + copy.size / TIMEOUT_BYTES_PER_S
         default_s *= 2 ** min(self._timeouts_in_a_row, TIMEOUT_DOUBLINGS_MAX)
-        self._saved_step = self._step_to_save
+        self._last_save_begun_step = self._step_to_save
         self._latest_save = BackgroundSave(
             self._writer,
             self.saved_job,

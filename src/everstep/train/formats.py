@@ -21,9 +21,10 @@ KEY = "everstep_format"
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Format:
-    """The version and keys of one kind of state. `owner` names it in errors, as "a Manager"."""
+    """The version and keys of one kind of state."""
 
-    owner: str
+    # What errors call the object that has such a state, such as "a Manager".
+    described_as: str
     version: int
     required: tuple[str, ...]
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
@@ -42,46 +43,46 @@ class Format:
         """
         if not isinstance(state, Mapping):
             raise ConfigError(
-                f"the state of {self.owner} must be a dict, not a {type(state).__name__}: pass "
-                "what its state_dict() has returned"
+                f"the state of {self.described_as} must be a dict, not a {type(state).__name__}: "
+                "pass what its state_dict() has returned"
             )
         # Formats 1 and 2 have no version key. They are read alike, so 0 stands for both here.
         version = state.get(KEY, 0)
         if type(version) is not int or version > self.version:
             raise ConfigError(
-                f"this state of {self.owner} has format {version!r}, so a newer release of "
-                f"Everstep wrote it; {__version__} reads formats up to {self.version}. Install "
+                f"this state of {self.described_as} has format {version!r}, so a newer release "
+                f"of Everstep wrote it; {__version__} reads formats up to {self.version}. Install "
                 "that release"
             )
         missing = [key for key in self.required if key not in state]
         if missing:
             raise ConfigError(
-                f"this is not the state of {self.owner}: it lacks {', '.join(map(repr, missing))}. "
-                "Pass what its state_dict() has returned"
+                f"this is not the state of {self.described_as}: it lacks "
+                f"{', '.join(map(repr, missing))}. Pass what its state_dict() has returned"
             )
         return copy.deepcopy(dict(self.defaults)) | dict(state)
 
 
 MANAGER = Format(
-    owner="a Manager",
+    described_as="a Manager",
     version=3,
     required=("step",),
     defaults={"batches_committed": 0, "time": None},
 )
 SAMPLER = Format(
-    owner="a DistributedSampler",
+    described_as="a DistributedSampler",
     version=3,
     required=("seed", "cursor"),
     defaults={"holes": [], "contributors": [], "owed": 0, "length": None},
 )
 SHARDED_LOADER = Format(
-    owner="a ShardedLoader",
+    described_as="a ShardedLoader",
     version=3,
     # All keys are required: if one were missing, samples would be skipped or repeated.
     required=("next", "begun", "readers", "history", "states"),
 )
 RNG = Format(
-    owner="an RngState",
+    described_as="an RngState",
     version=3,
     required=("torch", "python"),
     # The key "owner" names the rank that has saved the state. If it is None, any rank loads the

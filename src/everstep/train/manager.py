@@ -143,7 +143,7 @@ class Manager(FormerMethods):
         self.backend = backend
         self._engine = Engine(
             settings,
-            Comparison(compare_within, levels=on_difference == "level"),
+            Comparison(compare_within, levels_without_majority=on_difference == "level"),
             init_sync=init_sync,
             host=host,
             drain_on_sigterm=drain_on_sigterm,
@@ -205,7 +205,7 @@ class Manager(FormerMethods):
         if self.is_running:
             # The lighthouse is told where the loop ends, only to show it in the job's status.
             self._engine.presence.last_step = count
-        return Steps(count, self._engine.step_to_make, self._engine.current_step)
+        return Steps(count, self._engine.begin_step_below, self._engine.current_step)
 
     def start_step(self) -> None:
         """Begin a step: join the job, take over its state and wait for other groups, as needed.
@@ -375,7 +375,7 @@ class Manager(FormerMethods):
         the step of the others. If this call is in the condition of the training loop, such a group
         enters the training here.
         """
-        return self._engine.step_for_script()
+        return self._engine.current_step_as_entrance()
 
     def batches_committed(self) -> int:
         """Return the number of participating groups, summed over all committed steps."""

@@ -145,7 +145,7 @@ class Optimizer(torch.optim.Optimizer):
     def _check_kind(self) -> None:
         """Tell the engine if the job's state did not fit. That usually raises ConfigError."""
         # This raises ConfigError if another object has since been registered under this name.
-        self._engine.live_state.check_place(self._name, self._load_as_joiner)
+        self._engine.live_state.check_still_registered(self._name, self._load_as_joiner)
         if self._mismatched_job_kind:
             self._engine.script_differs(
                 f"{self._name!r} is {self._kind} in this group, and {self._mismatched_job_kind} in "
@@ -168,7 +168,9 @@ class Optimizer(torch.optim.Optimizer):
             self._modules_at_last_check = wrapped
 
     def _watch_unaveraged(self) -> None:
-        self._fed.watch(it for it in self._parameters() if not self._engine.modules.averages(it))
+        self._fed.watch(
+            it for it in self._parameters() if not self._engine.modules.has_parameter(it)
+        )
 
     def _unregistered_parameters(self) -> dict[str, torch.Tensor]:
         """Return the parameters that belong to no registered module, by index in the optimizer.
@@ -184,7 +186,7 @@ class Optimizer(torch.optim.Optimizer):
         return {
             str(number): parameter.detach()
             for number, parameter in enumerate(self._parameters())
-            if id(parameter) not in registered and not engine.modules.averages(parameter)
+            if id(parameter) not in registered and not engine.modules.has_parameter(parameter)
         }
 
     def _check_schedulers(self) -> None:

@@ -55,7 +55,7 @@ _OTHER_LENGTH_WARNING = (
 )
 
 
-class _Shard(NamedTuple):
+class _Share(NamedTuple):
     """This rank draws share `number` of the `total` shares of its group's samples.
 
     Usually these are the rank's number and its group's size. Each share has a slot of its own.
@@ -134,7 +134,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._global_batch_size = global_batch_size
         self._seed = seed
         self._shuffle = shuffle
-        self._given_shard = shard
+        self._given_share = shard
         # The shuffled order of the indices, for the newest epochs.
         self._orders: dict[int, torch.Tensor] = {}
 
@@ -146,7 +146,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
         # The epoch of the script's loop: `batches()` ends when this epoch does. In contrast,
         # `_job_epoch` is the epoch that the committed samples have reached.
-        self._epoch = 0
+        self._loop_epoch = 0
         # The argument of `epochs()`. It is EPOCHS_MAX in an endless loop, and 0 outside of both.
         self._epoch_count = 0
         self._is_endless = False
@@ -195,10 +195,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             log.warning("nothing is left to train: the job has done its %d epochs", count)
         try:
             while epoch < count:
-                self._epoch = epoch
+                self._loop_epoch = epoch
                 yield epoch
-                # `_epoch` may have risen meanwhile, if this group has rejoined (`load_state_dict`).
-                epoch = self._epoch + 1
+                # `_loop_epoch` may have risen, if this group has rejoined (`load_state_dict`).
+                epoch = self._loop_epoch + 1
                 # After the last epoch no step is begun, since the others may have left the job.
                 if epoch < count:
                     # If the script has left the epoch by `break`, its other samples are given up.
@@ -241,7 +241,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return in_steps(self._engine, batches, lambda number: number < self._local_blocks)
 
     def _check_global_batch_size(self) -> None:
-        ranks = self._shard.total
+        ranks = self._share.total
         global_size = self._global_batch_size
         if global_size is None or global_size % (self._batch_size * ranks) == 0:
             return
@@ -259,13 +259,13 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """Iterate across epochs without end, and skip no samples between them."""
         # Act as if the loop were in a very late epoch, whose end the job never reaches.
         self._is_endless = True
-        self._epoch = EPOCHS_MAX - 1
+        self._loop_epoch = EPOCHS_MAX - 1
         self._epoch_count = EPOCHS_MAX
         try:
             yield from self._batches(loader)
         finally:
             self._is_endless = False
-            self._epoch = self._job_epoch
+            self._loop_epoch = self._job_epoch
             self._epoch_count = 0
 
     def _batches(self, loader: Any) -> Generator[Any, None, None]:
@@ -299,7 +299,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         A loop over `epochs` does not need this.
         """
         check_count("epoch", epoch, 0, EPOCHS_MAX)
-        self._epoch = epoch
+        self._loop_epoch = epoch
 
     def __iter__(self) -> Iterator[list[int]]:
         """Yield batches of indices to the DataLoader, until the epoch's samples are drawn."""
@@ -310,7 +310,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             )
         while not self._is_epoch_over():
             self._engine.start_step()
-            self._skip_to(self._epoch)
+            self._skip_to(self._loop_epoch)
             self._update_slot()
             number = len(self._used) + len(self._prefetched)
             block = self._draw(number)
@@ -332,18 +332,18 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """
         slot = self._slot
         slots = self._slots
-        if not self._engine.has_begun:
+        if not self._engine.has_ever_begun:
             slot = 0
-            slots = self._engine.announced_groups * self._shard.total
+            slots = self._engine.announced_groups * self._share.total
         blocks = self._usual_blocks(slots)
-        epoch = self._job_epoch if self._is_endless else self._epoch
+        epoch = self._job_epoch if self._is_endless else self._loop_epoch
         samples_left = (epoch + 1) * self._length - self._epoch_position
         steps = _divide_up(max(0, samples_left), self._batch_size * blocks)
         if steps == 0:
             return 0
 
         def batches_in_step(extra: int) -> int:
-            step_blocks = blocks + extra * self._shard.total
+            step_blocks = blocks + extra * self._share.total
             return max(1, _blocks_for_slot(slot, slots, step_blocks))
 
         # The owed blocks are spread over the steps. If 7 are owed for each rank of a group and 5
@@ -396,18 +396,18 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             log.warning(_OTHER_LENGTH_WARNING, self._length, state["length"], self._job_epoch)
         self._drop_prefetched()
         self._drop_reassigned()
-        # Outside of a loop over `epochs` the last epoch is -1, so `_epoch` stays as it is.
+        # Outside of a loop over `epochs` the last epoch is -1, so `_loop_epoch` stays as it is.
         last_epoch = self._epoch_count - 1
         epoch = min(self._job_epoch, last_epoch)
-        if epoch > self._epoch:
+        if epoch > self._loop_epoch:
             # This group has rejoined within its loop over `epochs`, and the job is further on.
             log.warning(
                 "this group's loop is in epoch %d, but the other groups are in epoch %d: its "
                 "current iteration continues to the end of their epoch",
-                self._epoch,
+                self._loop_epoch,
                 epoch,
             )
-            self._epoch = epoch
+            self._loop_epoch = epoch
 
     # ---- what the engine calls
 
@@ -448,7 +448,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """Return why these contributions must not commit together, or ""."""
         # In the usual step, all slots are filled in order and all members have drawn equally often.
         # Then `common` returns one contribution that stands for all, and otherwise None.
-        if contributions.common(self._shard.total) is not None:
+        if contributions.common(self._share.total) is not None:
             return ""
         # `slots` is 0 for a member that has drawn nothing from a sampler in this step.
         drawing = [drawn for drawn in contributions.values() if drawn.slots]
@@ -492,18 +492,18 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         `contributions` has one rank of each group. A group's other ranks have drawn the same
         number of batches, which the group has checked before it voted.
         """
-        shard, shards = self._shard
-        common = contributions.common(shards)
+        share, shares = self._share
+        common = contributions.common(shares)
         if common is not None:
             return range(common.draws * common.slots)
         # A group's ranks have consecutive slots. Each `drawn` comes from the rank that has the same
-        # `shard` in its group as this rank, so that group's first slot is `drawn.slot - shard`.
+        # `share` in its group as this rank, so that group's first slot is `drawn.slot - share`.
         return [
-            self._block_number(draw, drawn.slot - shard + offset, drawn.slots)
+            self._block_number(draw, drawn.slot - share + offset, drawn.slots)
             for drawn in contributions.values()
             if drawn.slots
             for draw in range(drawn.draws)
-            for offset in range(shards)
+            for offset in range(shares)
         ]
 
     # ---- the number of steps
@@ -535,14 +535,14 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _missing_blocks(self, contributions: Contributions) -> int:
         """Count the blocks of this step whose slots nobody has filled."""
-        shard, shards = self._shard
-        if contributions.common(shards) is not None:
+        share, shares = self._share
+        if contributions.common(shares) is not None:
             return 0
         drawing = [drawn for drawn in contributions.values() if drawn.slots]
         if not drawing:
             return 0
         slots = drawing[0].slots
-        filled = {drawn.slot - shard + offset for drawn in drawing for offset in range(shards)}
+        filled = {drawn.slot - share + offset for drawn in drawing for offset in range(shares)}
         blocks = self._blocks_per_step(slots)
         unfilled = (slot for slot in range(slots) if slot not in filled)
         return sum(_blocks_for_slot(slot, slots, blocks) for slot in unfilled)
@@ -583,11 +583,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if not self._owed_samples:
             return 0
         # This rounds down, which leaves the remainder to the epoch's last steps.
-        return self._owed_blocks_per_rank // self._steps_left * self._shard.total
+        return self._owed_blocks_per_rank // self._steps_left * self._share.total
 
     @property
     def _owed_blocks_per_rank(self) -> int:
-        return self._owed_samples // self._batch_size // self._shard.total
+        return self._owed_samples // self._batch_size // self._share.total
 
     def _skip_to(self, epoch: int) -> None:
         """Skip the remaining samples of the epochs before `epoch`."""
@@ -626,7 +626,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _is_epoch_over(self) -> bool:
         """Return whether the loop's epoch is over. It ends only right after a committed step."""
-        return not self._used and self._engine.ends_epoch(self._job_epoch > self._epoch)
+        return not self._used and self._engine.ends_epoch(self._job_epoch > self._loop_epoch)
 
     def _is_next_block(self, block: list[int]) -> bool:
         """Return whether this is the block that this member takes next."""
@@ -678,7 +678,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             first = self._stream.block(steps_ahead * self._step_blocks, self._batch_size)[0]
         else:
             first = self._epoch_position + steps_ahead * self._global_batch_size
-        return first >= (self._epoch + 1) * self._length
+        return first >= (self._loop_epoch + 1) * self._length
 
     def _update_slot(self) -> None:
         """Work out this rank's slot and share from the members of the step at hand."""
@@ -687,9 +687,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if me not in groups:
             # This group has just been left out of the quorum. What it draws now will not count.
             return
-        shard, shards = self._shard
-        slot = groups.index(me) * shards + shard
-        slots = len(groups) * shards
+        share, shares = self._share
+        slot = groups.index(me) * shares + share
+        slots = len(groups) * shares
         if self._reduced_blocks and (slot, slots) != (self._slot, self._slots):
             # A GradScaler has skipped the last step, so its blocks are still in `_used`, and would
             # commit with this one. But the slots have changed since, and a member that has just
@@ -706,12 +706,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._epoch_position // self._length
 
     @property
-    def _shard(self) -> _Shard:
-        if self._given_shard is not None:
-            return _Shard(*self._given_shard)
+    def _share(self) -> _Share:
+        if self._given_share is not None:
+            return _Share(*self._given_share)
         if self._engine.modules.share_batches:
-            return _Shard(number=0, total=1)
-        return _Shard(*self._engine.group_place())
+            return _Share(number=0, total=1)
+        return _Share(*self._engine.group_place())
 
     def _drop_prefetched(self) -> None:
         self._stale_batches += len(self._prefetched)

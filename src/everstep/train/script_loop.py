@@ -16,19 +16,18 @@ class Steps:
     """The steps that the job has still to make, as `manager.steps(count)` returns them."""
 
     def __init__(
-        self, count: int, step_to_make: Callable[[int], int], current_step: Callable[[], int]
+        self, count: int, begin_step_below: Callable[[int], int], current_step: Callable[[], int]
     ) -> None:
         self._count = count
-        self._step_to_make = step_to_make
+        self._begin_step_below = begin_step_below
         self._current_step = current_step
 
     def __len__(self) -> int:
         return max(0, self._count - self._current_step())
 
     def __iter__(self) -> Iterator[int]:
-        # `_step_to_make` returns the job's step, and also begins that step unless the job has
-        # already made `count` steps.
-        step = self._step_to_make(self._count)
+        # `_begin_step_below` returns the job's step, whether or not it has begun that step.
+        step = self._begin_step_below(self._count)
         if step >= self._count > 0:
             log.warning(
                 "nothing is left of manager.steps(%d): the job is at step %d", self._count, step
@@ -36,7 +35,7 @@ class Steps:
         repeats = 0
         while step < self._count:
             yield step
-            previous_step, step = step, self._step_to_make(self._count)
+            previous_step, step = step, self._begin_step_below(self._count)
             repeats = repeats + 1 if step == previous_step else 0
             if repeats == ITERATIONS_WITHOUT_STEP_MAX:
                 raise ConfigError(

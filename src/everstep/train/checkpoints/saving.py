@@ -92,7 +92,7 @@ class Saving:
             self._put(files.intent_name(writer.name), Intent(files.VERSION, self._job, digests))
             wait_for_previous()
             receipts = [self._write_data(), *self._await_receipts()]
-            metadata = dcp_format.metadata_of(receipts, self._copy.paths, writer.name)
+            metadata = dcp_format.metadata_of(receipts, self._copy.key_paths, writer.name)
             self._move_if_displaced()
             self._prepare_completion(receipts, metadata)
         except Exception:

@@ -70,16 +70,16 @@ class StateCopy:
         self.size = sum(local_of(tensor).nbytes for tensor in tensors.values())
         # Only rank 0 fills the next two dicts, and only for other tools that read torch's format.
         # Everstep gets the same information from the tree. `_plain_values` has the values that are
-        # not tensors. `paths` has the keys that lead to each value, such as ("model", "weight").
+        # not tensors. `key_paths` has the keys that lead to each value, as in ("model", "weight").
         self._plain_values: dict[str, bytes] = {}
-        self.paths: dict[str, dcp_format.KeyPath] = {}
+        self.key_paths: dict[str, dcp_format.KeyPath] = {}
         for keys, value in dcp_format.leaves(state if rank == 0 else {}):
             name = ".".join(map(str, keys))
             is_plain = not isinstance(value, torch.Tensor)
             # Skip a name that is taken already: by an earlier value, by the tree, or by a tensor.
-            if name in self.paths or name == tree_name(0) or (is_plain and name in tensors):
+            if name in self.key_paths or name == tree_name(0) or (is_plain and name in tensors):
                 continue
-            self.paths[name] = keys
+            self.key_paths[name] = keys
             if is_plain:
                 self._plain_values[name] = dcp_format.serialized(value)
 
