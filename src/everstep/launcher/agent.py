@@ -370,10 +370,11 @@ class Agent:
 
     def _conclude(self, code: int) -> int:
         """Print how the job went. Return the exit code, given the state machine's `code`."""
-        # `has_stepped` is set only for steps that a script has made without an es.Manager.
-        has_stepped = any(workers.steps.has_stepped for workers in self._workers.values())
+        has_stepped_without_manager = any(
+            workers.steps.has_stepped_without_manager for workers in self._workers.values()
+        )
         ran_without_counting_steps = bool(self._workers) and self.settings.options.no_step_watch
-        may_have_trained = has_stepped or ran_without_counting_steps
+        may_have_trained = has_stepped_without_manager or ran_without_counting_steps
         if code not in (CODE_OK, CODE_DRAINED):
             self._print_failures()
         elif code == CODE_OK and may_have_trained and not self._job_ended_during_start:
@@ -796,7 +797,7 @@ class Agent:
             self._workers[group].vouch(worker) if group in self._workers else ""
         )
         rendezvous.show_logs = lambda: (
-            self._workers[group].log_ends() if group in self._workers else ""
+            self._workers[group].output_tails() if group in self._workers else ""
         )
         rendezvous.on_incident = self._queue.put
         rendezvous.on_order = self._queue.put

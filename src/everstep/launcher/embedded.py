@@ -50,9 +50,7 @@ def with_token(settings: JobSettings) -> JobSettings:
     finds the token too, and can join the job. Raises ConfigError.
     """
     meeting = settings.meeting
-    # The lighthouse is in this agent or, if only `lighthouse_port` is set, in another agent.
-    is_in_an_agent = meeting.hosts_lighthouse or meeting.lighthouse_port != 0
-    if is_in_an_agent:
+    if meeting.is_lighthouse_in_an_agent:
         is_local = is_loopback(meeting.lighthouse_bind)
     else:
         is_local = local_lighthouses.find(meeting.lighthouse or "") is not None

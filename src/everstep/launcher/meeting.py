@@ -71,6 +71,16 @@ class Meeting:
     # It returns [] until `Access.meeting` (failover.py) replaces it.
     reached_at: Callable[[], list[str]] = field(default=list, compare=False, repr=False)
 
+    @property
+    def is_lighthouse_in_an_agent(self) -> bool:
+        """Whether the lighthouse runs in one of the job's agents: this one or another."""
+        return self.hosts_lighthouse or self.has_agreed_port
+
+    @property
+    def has_agreed_port(self) -> bool:
+        """Whether the lighthouse runs in an agent, at a port that all nodes know in advance."""
+        return self.lighthouse_port != 0
+
 
 ALONE = Meeting(hosts_lighthouse=True, is_alone=True)
 
@@ -88,8 +98,7 @@ def where_to_meet(options: ParsedOptions, node_rank: int | None, machine: Machin
     first, *others = _endpoints(options)
     meeting = _meeting_at(options, first, node_rank, machine)
     # Failover does not apply to a lone node, or to a lighthouse that runs outside of the agents.
-    # For such a lighthouse, `lighthouse_port` stays 0.
-    if not meeting.lighthouse_port or meeting.is_alone:
+    if not meeting.has_agreed_port or meeting.is_alone:
         if others:
             raise ConfigError(
                 f"{options.named('rdzv_endpoint')} names several nodes, and this job has only one: "
@@ -133,8 +142,7 @@ def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failove
         return Failover.OFF
     if has_several_endpoints:
         return Failover.ON
-    # `has_groups` means groups that are given by number or name, and is false with `auto`.
-    if options.has_groups or options.max_nodes < FAILOVER_NODES_MIN:
+    if options.has_explicit_groups or options.max_nodes < FAILOVER_NODES_MIN:
         return Failover.OFF
     return Failover.ON if options.replica_groups == AUTO else Failover.IF_REGROUPED
 
@@ -232,7 +240,7 @@ def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int |
     # that port. So the first node, which hosts the workers' store, still puts the store there.
     is_first_node = options.max_nodes == 1 or (node_rank == 0 and options.is_given("master_addr"))
     has_store_port = backend == "static" and options.is_given("master_port")
-    if is_first_node and has_store_port and not options.has_groups:
+    if is_first_node and has_store_port and not options.has_explicit_groups:
         return replace(meeting, store=_address(options, endpoint=""))
     return meeting
 
@@ -242,7 +250,7 @@ def _static_meeting(
 ) -> Meeting:
     """Return the meeting of the static backend, whose `port` is that of the workers' store."""
     is_one_node = options.max_nodes == 1
-    if is_one_node and not options.has_groups:
+    if is_one_node and not options.has_explicit_groups:
         return replace(ALONE, store=(host, port))
     is_host = machine.is_here(host) if node_rank is None else node_rank == 0
     lighthouse_port = port - PORT_DISTANCE if port > LOW_PORT_MAX else port + PORT_DISTANCE
@@ -253,7 +261,7 @@ def _static_meeting(
         meeting,
         is_alone=is_host and is_one_node and is_loopback(host),
         # Each replica group needs a store of its own, so groups cannot use the one given port.
-        store=(host, port) if is_host and not options.has_groups else None,
+        store=(host, port) if is_host and not options.has_explicit_groups else None,
     )
 
 
@@ -261,7 +269,7 @@ def _at_an_agent(
     options: ParsedOptions, host: str, port: int, *, is_host: bool, only_if_free: bool
 ) -> Meeting:
     """Return the Meeting for a lighthouse that runs in one of the job's agents."""
-    is_alone = is_host and options.max_nodes == 1 and not options.has_groups
+    is_alone = is_host and options.max_nodes == 1 and not options.has_explicit_groups
     if port == 0 and is_alone:
         return ALONE
     if port == 0:

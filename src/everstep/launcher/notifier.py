@@ -167,7 +167,7 @@ class Notifier:
     # ---- without a lighthouse
 
     @property
-    def _turn(self) -> int:
+    def _outage_turn(self) -> int:
         return self._last_answer.turn if self._last_answer is not None else 0
 
     def _report_outage_if_due(self) -> None:
@@ -180,7 +180,7 @@ class Notifier:
             return
         # Under failover, an outage means that most voters are lost, and probably the agent with
         # turn 0 too. So each voter that is left acts as if it had turn 0.
-        turn = 0 if self._is_voter() else self._turn
+        turn = 0 if self._is_voter() else self._outage_turn
         if outage_s < OUTAGE_GRACE_S + turn * HOUR_S:
             return
         self._outage_reported_at = now
@@ -248,7 +248,7 @@ class Notifier:
             return
         # The lighthouse does not answer, so an agent must report the end itself. Only the one with
         # turn 0 does, and only if the lighthouse cannot have handed that alarm to another agent.
-        if self._exit_code is None or self._turn != 0 or self._is_end_left_to_others:
+        if self._exit_code is None or self._outage_turn != 0 or self._is_end_left_to_others:
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(
             self._exit_code, "has failed"

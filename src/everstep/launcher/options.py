@@ -73,7 +73,7 @@ class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
         return self.nnodes[1]
 
     @property
-    def has_groups(self) -> bool:
+    def has_explicit_groups(self) -> bool:
         """Whether the options ask for groups by number or name. `auto` does not count."""
         if self.replica_groups == AUTO:
             return False

@@ -122,7 +122,7 @@ def last_words(failure: Failure) -> str:
     return failure.files.last_words()
 
 
-def log_end(path: str) -> str:
+def log_tail(path: str) -> str:
     """Return the end of a file, or "" if it is unreadable or is no regular file."""
     with contextlib.suppress(OSError):
         if not os.path.isfile(path):

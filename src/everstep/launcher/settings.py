@@ -272,7 +272,7 @@ def _rendezvous_conf(options: ParsedOptions) -> RendezvousConf:
             f"{options.named('rdzv_conf')}: nodes meet at a lighthouse, so leave store_type out"
         )
     conf = rendezvous_conf(options.rdzv_conf)
-    if conf.group and options.has_groups:
+    if conf.group and options.has_explicit_groups:
         raise ConfigError(
             f"--rdzv-conf group={conf.group}: each replica group already has its own rendezvous, "
             "so leave it out"
@@ -294,8 +294,7 @@ def _token(conf: RendezvousConf, meeting: Meeting, environ: Mapping[str, str]) -
     Raises ConfigError if an agent would open its lighthouse to the network without a token.
     """
     token = job_token(None, conf.token_file or None, environ)
-    # `lighthouse_port` is 0 if the lighthouse runs outside the agents, or serves only this node.
-    if token is None and meeting.lighthouse_port and not is_loopback(meeting.lighthouse_bind):
+    if token is None and meeting.has_agreed_port and not is_loopback(meeting.lighthouse_bind):
         raise ConfigError(
             f"the lighthouse of this job, in a node's agent at {meeting.lighthouse}, is open to "
             "the network, and there is no job token: put one into a file with mode 0600 and set "

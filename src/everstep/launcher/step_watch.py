@@ -101,7 +101,7 @@ class StepWatch:
         self._stall: Stall | None = None
         self._has_logged_stacks = False
         # True once the script has made a step without a Manager.
-        self.has_stepped = False
+        self.has_stepped_without_manager = False
         # This is called once, when the script has made STEPS_OF_TRAINING steps without a Manager.
         self.on_training: Callable[[], None] | None = None
 
@@ -200,7 +200,7 @@ class StepWatch:
         """Send the step count and any stall to the lighthouse, unless the script has a Manager."""
         if not steps or self._has_connected_manager(rank):
             return
-        self.has_stepped = True
+        self.has_stepped_without_manager = True
         stall = None if self._ended.issuperset(self._ranks) else self._stall
         self._client.tell(NodeNews(round=str(self._round.round), steps=steps, stall=stall))
         on_training = self.on_training

@@ -30,7 +30,7 @@ from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundIn
 from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
 from everstep.core.restarts.restart_events import StartWorkers, Stop, WorkerGone
 from everstep.launcher.death_watch import ExitStatus, WatchedProcess
-from everstep.launcher.report import Failure, first_failure, log_end, read_error
+from everstep.launcher.report import Failure, first_failure, log_tail, read_error
 from everstep.launcher.settings import RunAs
 from everstep.launcher.starter import Launch, WorkerNotStarted
 from everstep.launcher.step_watch import StepWatch, with_plugin
@@ -49,7 +49,7 @@ STDERR = 2
 # To *fence* a worker is to kill it because the job has gone on without it. The kill is delayed by
 # this time, in which the worker may begin to exit by itself (see `GroupWorkers.fence`).
 FENCE_GRACE_S = 0.2
-# The maximum number of workers whose output `log_ends` returns.
+# The maximum number of workers whose output `output_tails` returns.
 LOGS_MAX = 16
 # This is the index of the exit status among the fields that follow the name in /proc/PID/stat.
 EXIT_CODE_FIELD = 49
@@ -79,8 +79,8 @@ class GroupWorkers:
     """The workers of one group on this node, from one start until they have ended.
 
     Call `start` once and `stop` any number of times, both on the same thread. Any thread may call
-    `fence`, `vouch` and `log_ends`. The agent's `on_gone` is called for every worker, even for one
-    that could not be started.
+    `fence`, `vouch` and `output_tails`. The agent's `on_gone` is called for every worker, even for
+    one that could not be started.
 
     A worker that raises an exception writes it to its *error file*. So if that file exists, the
     worker is exiting already. It then gets no signal for `shutdown_timeout_s`, so that it can
@@ -183,19 +183,19 @@ class GroupWorkers:
         worker = self._workers.get(name)
         return worker.process.state() if worker is not None else ""
 
-    def log_ends(self) -> str:
+    def output_tails(self) -> str:
         """Return what each running worker has written last. This reads files, and may be slow."""
-        ends = [self._log_end(worker) for worker in self._running()[:LOGS_MAX]]
-        return "\n\n".join(ends) or "no worker of this group runs here now"
+        tails = [self._output_tail(worker) for worker in self._running()[:LOGS_MAX]]
+        return "\n\n".join(tails) or "no worker of this group runs here now"
 
-    def _log_end(self, worker: _Worker) -> str:
+    def _output_tail(self, worker: _Worker) -> str:
         """Return the end of a worker's output, under a heading with its rank and host."""
-        ends = [(stream.destination, stream.tail()) for stream in worker.files.streams]
+        tails = [(stream.destination, stream.tail()) for stream in worker.files.streams]
         # A stream that bypasses the agent may still go to a file, as with `everstep run > out.log`.
         # /proc shows which file that is.
         paths = [os.path.realpath(f"/proc/{worker.process.pid}/fd/{fd}") for fd in (STDOUT, STDERR)]
-        ends += [(path, log_end(path)) for path in dict.fromkeys(paths)]
-        parts = [f"{where}:\n{end}" for where, end in ends if end]
+        tails += [(path, log_tail(path)) for path in dict.fromkeys(paths)]
+        parts = [f"{where}:\n{tail}" for where, tail in tails if tail]
         if not parts:
             parts.append(
                 "it has written nothing, or only to a pipe that it inherited from the agent: with "

@@ -180,8 +180,8 @@ class Jobs:
         job = self._jobs.get(job_id)
         if job is None:
             raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
-        # These are the quorum's groups, and also the absent groups that may still hold state.
-        members = job.machine.members()
+        # An absent group is included only if it may still hold state.
+        members_and_absent = job.machine.members()
         orders = self.orders(job_id)
         status: Any = self._status_of(job_id)
         grace_s = job.machine.drain_grace_s()
@@ -193,10 +193,10 @@ class Jobs:
                 self.streams.note_restart(job_id, name)
                 return answer
             # A group that does not train reaches no step boundary, so its agent must end it.
-            case "drain" if name not in members:
+            case "drain" if name not in members_and_absent:
                 if outsider_answer := orders.drain_outsider(name, status, grace_s):
                     return outsider_answer
-                known = ", ".join(members) or "none"
+                known = ", ".join(members_and_absent) or "none"
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
                 )
@@ -224,16 +224,16 @@ class Jobs:
                 job.receive(KeepState(name))
                 answer = f"the state of group {name} is kept; the other groups take it over"
             case "stop":
-                orders.stop(members, status, grace_s)
+                orders.stop(members_and_absent, status, grace_s)
                 # With `--replica-groups auto`, nodes may still wait for a *seat*: their group.
                 was_seating = self.rendezvous.stop_seating(job_id, STOPPED)
-                for group in members:
+                for group in members_and_absent:
                     job.receive(DrainGroup(group, is_stop=True))
                 answer = "every group leaves at a step boundary, and the job ends"
                 groups_with_agents = orders.book.groups()
-                if not members and groups_with_agents:
+                if not members_and_absent and groups_with_agents:
                     answer = "the workers get SIGTERM, and the job ends"
-                elif not members and was_seating:
+                elif not members_and_absent and was_seating:
                     answer = "no group runs, and the waiting nodes exit"
                 if waits := job.machine.status(time.monotonic())["waits"]:
                     answer += f"; but at the moment the job waits: {waits}"

@@ -243,9 +243,9 @@ class LinkClient(Generic[MessageT]):
         """Connect, and reconnect whenever the link ends. This raises only before the first link."""
         give_up_at = time.monotonic() + self._target.connect_timeout_s
         # Until the first link opens, this loop has two things to do on time: to warn at
-        # WARN_AFTER_S, and to raise at `give_up_at`. `warn_at` is whichever comes next, so after
-        # the warning it equals `give_up_at`. Attempts and pauses are cut short at `warn_at`.
-        warn_at = min(give_up_at, time.monotonic() + WARN_AFTER_S)
+        # WARN_AFTER_S, and to raise at `give_up_at`. Attempts and pauses are cut short at whichever
+        # comes next.
+        next_deadline = min(give_up_at, time.monotonic() + WARN_AFTER_S)
         backoff_s = RETRY_FIRST_S
         backoff_max_s = RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
@@ -257,13 +257,17 @@ class LinkClient(Generic[MessageT]):
             while not self._is_stopping:
                 began_at = time.monotonic()
                 try:
-                    await self._connect_once(session, None if self._has_ever_opened else warn_at)
+                    await self._connect_once(
+                        session, None if self._has_ever_opened else next_deadline
+                    )
                 except LighthouseRefused as error:
                     if error.code is RefusalCode.BAD_VERSION:
                         # Assume that an upgrade is under way, and restart the timeout. If we gave
                         # up, each failed start of this process would use up one restart of the job.
                         self.waits_for_upgrade = True
-                        give_up_at = warn_at = time.monotonic() + self._target.connect_timeout_s
+                        give_up_at = next_deadline = (
+                            time.monotonic() + self._target.connect_timeout_s
+                        )
                     elif not self._has_ever_opened and error.code is not RefusalCode.BUSY:
                         raise
                     self._log_no_link(
@@ -286,8 +290,8 @@ class LinkClient(Generic[MessageT]):
                         raise LighthouseUnreachable(
                             self._unreachable_message(f"within {limit_s:g} s")
                         )
-                    if now >= warn_at:
-                        warn_at = give_up_at
+                    if now >= next_deadline:
+                        next_deadline = give_up_at
                         log.warning(
                             "%s; retrying for another %.0f s",
                             self._unreachable_message("yet"),
@@ -298,7 +302,7 @@ class LinkClient(Generic[MessageT]):
                     backoff_s = RETRY_FIRST_S
                 pause_s = backoff_s * random.uniform(0.5, 1.0)
                 await asyncio.sleep(
-                    pause_s if self._has_ever_opened else min(pause_s, warn_at - now)
+                    pause_s if self._has_ever_opened else min(pause_s, next_deadline - now)
                 )
                 backoff_s = min(backoff_s * 2, backoff_max_s)
 

@@ -159,12 +159,12 @@ class NodeClient:
         or LighthouseUnreachable.
         """
         with self._changed:
-            self._raise_if_refused()
+            self._raise_if_ended_or_refused()
             self._raise_if_closed()
             self._send(self._machine.join(restarts))
             has_warned = False
             while True:
-                self._raise_if_refused()
+                self._raise_if_ended_or_refused()
                 if self._machine.stage is NodeStage.MEMBER:
                     assert self._machine.last is not None
                     return self._machine.last
@@ -271,13 +271,13 @@ class NodeClient:
     def needs_new_round(self) -> bool:
         """True if the lighthouse said that the round is over, or that nodes wait for the next."""
         with self._changed:
-            self._raise_if_refused()
+            self._raise_if_ended_or_refused()
             return self._machine.needs_new_round
 
     def is_in(self, info: RoundInfo) -> bool:
         """Return whether this node is still in the round `info`, as far as it knows."""
         with self._changed:
-            self._raise_if_refused()
+            self._raise_if_ended_or_refused()
             last = self._machine.last
             return (
                 self._machine.stage is NodeStage.MEMBER
@@ -299,7 +299,7 @@ class NodeClient:
     def waiting(self) -> int:
         """The number of waiting nodes that the next round has room for. It is 0 without a link."""
         with self._changed:
-            self._raise_if_refused()
+            self._raise_if_ended_or_refused()
             return self._machine.waiting if self.is_open else 0
 
     @property
@@ -470,7 +470,7 @@ class NodeClient:
         for message in messages:
             self._client.send(message)
 
-    def _raise_if_refused(self) -> None:
+    def _raise_if_ended_or_refused(self) -> None:
         """Raise if this node has left, its link has failed for good, or it was refused.
 
         The first two errors are raised by every call. A refusal is raised only once.

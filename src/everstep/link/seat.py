@@ -40,7 +40,7 @@ class SeatClient(NodeClient):
         has_warned = False
         with self._changed:
             while (seat := self.seat) is None:
-                self._raise_if_refused()
+                self._raise_if_ended_or_refused()
                 self._raise_if_closed()
                 has_news = self._wait_for_news()
                 if not has_news and not has_warned and self.is_open:

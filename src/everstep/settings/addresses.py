@@ -66,7 +66,7 @@ def address(text: str) -> Address:
     """Parse HOST:PORT, a host alone, or a port of this machine. Other text raises ValueError."""
     cleaned = _normalized(text)
     if cleaned.isdecimal():
-        return Address(THIS_MACHINE, _port(cleaned))
+        return Address(THIS_MACHINE, _port_in_address(cleaned))
     if "://" in cleaned:
         raise ValueErrorWithHint(f"leave {cleaned.partition('://')[0]}:// out")
     is_ipv6_without_brackets = cleaned.count(":") > 1 and not cleaned.startswith("[")
@@ -77,7 +77,7 @@ def address(text: str) -> Address:
         raise ValueErrorWithHint(
             f"the host is missing; on this machine it is {THIS_MACHINE}:{digits}"
         )
-    return Address(host(name), _port(digits) if digits else None)
+    return Address(host(name), _port_in_address(digits) if digits else None)
 
 
 def lighthouse_urls(text: str, default_port: int) -> list[str]:
@@ -150,14 +150,14 @@ def _normalized(text: str) -> str:
     return unquoted(unicodedata.normalize("NFKC", text).replace("\u3002", "."))
 
 
-def _port(digits: str) -> int:
+def _port_in_address(digits: str) -> int:
     """Parse the port within an address."""
     if not digits.isdecimal() or len(digits) > PORT_DIGITS_MAX or int(digits) > PORT_MAX:
         raise ValueErrorWithHint(f"a port is a number up to {PORT_MAX}")
     return int(digits)
 
 
-def _port_number(text: str) -> int:
+def _port_setting(text: str) -> int:
     """Parse a port that is a setting of its own, and so may have quotes or blanks around it."""
     port = count(text)
     if port > PORT_MAX:
@@ -199,6 +199,6 @@ def _ipv4(name: str) -> str:
     raise ValueErrorWithHint("an IPv4 address has four numbers up to 255, without leading zeros")
 
 
-PORT = Kind(f"a port, up to {PORT_MAX}", _port_number)
+PORT = Kind(f"a port, up to {PORT_MAX}", _port_setting)
 HOST = Kind("a host's name or address", host)
 ADDRESS = Kind("HOST:PORT", address)
