@@ -3,12 +3,12 @@
 import torch
 
 from everstep.recovery.chunk_plan import ChunkPlan
-from everstep.recovery.pieces import CHUNK_BYTES_LEAST, LiveSnapshot, Pieces, Role
+from everstep.recovery.pieces import LIVE_CHUNK_BYTES_MIN, LiveSnapshot, Pieces, Role
 
 
 def state_and_roles(value):
     """A weight and its momentum, of three chunks each."""
-    weight, momentum = (torch.full((3 * CHUNK_BYTES_LEAST // 4,), value) for _ in range(2))
+    weight, momentum = (torch.full((3 * LIVE_CHUNK_BYTES_MIN // 4,), value) for _ in range(2))
     roles = {weight.data_ptr(): Role(0, is_weight=True), momentum.data_ptr(): Role(0)}
     return {"model": {"weight": weight}, "optimizer": {"momentum": momentum}}, roles
 
@@ -22,7 +22,7 @@ def begun(joiners_value=0.0):
 
 def names(pieces, chunks):
     return [
-        (path, low // CHUNK_BYTES_LEAST) for it in chunks for path, low, _ in pieces.name_of(it)
+        (path, low // LIVE_CHUNK_BYTES_MIN) for it in chunks for path, low, _ in pieces.name_of(it)
     ]
 
 
@@ -83,7 +83,7 @@ def test_the_end_of_a_fetch_does_not_allocate_a_freed_storage_again():
 def test_a_donor_whose_storage_is_freed_confirms_no_chunk_of_zeros():
     state, roles = state_and_roles(0.0)
     # Each chunk begins with zeros, as those of a sparse state do.
-    state["optimizer"]["momentum"][CHUNK_BYTES_LEAST // 8 :: CHUNK_BYTES_LEAST // 4] = 1.0
+    state["optimizer"]["momentum"][LIVE_CHUNK_BYTES_MIN // 8 :: LIVE_CHUNK_BYTES_MIN // 4] = 1.0
     snapshot = LiveSnapshot.of(state, roles)
     pieces = Pieces(*state_and_roles(0.0), Pieces.bulk_in_order)
     pieces.begin(snapshot.manifest_bytes)

@@ -53,7 +53,7 @@ def run(plan: Plan, environ: Mapping[str, str], baselines: Sequence[Contender] =
                     raise
                 _print(f"{contender.name}: {error}")
             results.write()
-            _retrain(plan, contender, results, runs=0 if is_baseline else UNDISTURBED_RUNS)
+            _retrain(plan, contender, results, is_baseline=is_baseline)
     finally:
         if tables := results.write():
             _print(f"\n{tables}\nThe tables, the picture and all logs are in {plan.results}")
@@ -63,7 +63,7 @@ def run(plan: Plan, environ: Mapping[str, str], baselines: Sequence[Contender] =
 def _put_through_failures(
     plan: Plan, contender: Contender, environ: Mapping[str, str], results: Results
 ) -> None:
-    folder = results.folder_of(contender.name)
+    folder = results.add_run(contender.name)
     variables = _prepare(plan, folder, environ)
     with contextlib.ExitStack() as stack:
         # Without `--checkpoints` no disk is mounted, and no failure uses `storage`.
@@ -144,10 +144,11 @@ def _check_replay_file(plan: Plan) -> None:
             )
 
 
-def _retrain(plan: Plan, contender: Contender, results: Results, runs: int) -> None:
-    """Replay the contender's run, and train `runs` times without failures to compare with it."""
+def _retrain(plan: Plan, contender: Contender, results: Results, *, is_baseline: bool) -> None:
+    """Replay the contender's run, and unless it is a baseline, train undisturbed to compare."""
     if plan.replay is None:
         return
+    runs = 0 if is_baseline else UNDISTURBED_RUNS
     further_runs = f", and trains {runs} times undisturbed" if runs else ""
     _print(f"The judge replays that run{further_runs}.")
     folder = results.folder_of(contender.name)
@@ -155,8 +156,7 @@ def _retrain(plan: Plan, contender: Contender, results: Results, runs: int) -> N
         results.retrainings[contender.name] = retrain(folder, _recipe_of(plan), pool, runs=runs)
     results.write()
     # The saved weights take much disk space, so they are kept only if Everstep's run has failed.
-    # `not runs` means that this contender is a baseline.
-    if results.verdicts[contender.name].is_passed or not runs:
+    if results.verdicts[contender.name].is_passed or is_baseline:
         shutil.rmtree(folder / "weights")
 
 

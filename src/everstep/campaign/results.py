@@ -19,9 +19,13 @@ class Results:
         self.verdicts: dict[str, Verdict] = {}
         self._plan = plan
 
-    def folder_of(self, name: str) -> Path:
-        """Return the folder for a launcher's run, and add the run to those that `write` judges."""
+    def add_run(self, name: str) -> Path:
+        """Add a launcher's run to those that `write` judges, and return its folder."""
         self.retrainings.setdefault(name, Retraining())
+        return self.folder_of(name)
+
+    def folder_of(self, name: str) -> Path:
+        """Return the folder of a launcher's run."""
         # The folder is named after the first word, such as "torchft" for "torchft 0.2.0".
         return self._plan.results.resolve() / name.split()[0].lower()
 

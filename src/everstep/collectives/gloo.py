@@ -63,10 +63,10 @@ LINGER_S = 0.1
 #
 # In the first case, Gloo has closed our end. That need not be a failure: a peer that has its result
 # may leave while our operation is still finishing. So the operation gets this long to end.
-CLOSED_GRACE_S = 0.1
+OWN_END_CLOSED_GRACE_S = 0.1
 # In the second case, the peer has closed its end and ours is still open. Usually Gloo reads the
 # remaining data and then closes ours. If it has not done so after this time, it never will.
-GONE_GRACE_S = 0.5
+PEER_END_CLOSED_GRACE_S = 0.5
 HELPER_NAME = "everstep-gloo"
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
 
@@ -342,9 +342,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
         if self.is_condemned or self.wires is None:
             return
         if not all(map(is_open, self._connections)):
-            grace_s = CLOSED_GRACE_S
+            grace_s = OWN_END_CLOSED_GRACE_S
         elif any(map(has_peer_gone, self._connections)):
-            grace_s = GONE_GRACE_S
+            grace_s = PEER_END_CLOSED_GRACE_S
         else:
             self._first_seen_closed_at = None
             return

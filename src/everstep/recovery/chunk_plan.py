@@ -130,7 +130,7 @@ class ChunkPlan:
         self._donors[donor].progress_at = now
         return work
 
-    def landed(self, donor: int, chunk: int, digest: bytes, now: float) -> bool:
+    def arrived_intact(self, donor: int, chunk: int, digest: bytes, now: float) -> bool:
         """Note that the chunk has arrived intact. Return True if it is done, False if unchecked."""
         self._finish_chunk(donor, chunk, now)
         self.digests[chunk] = digest

@@ -95,9 +95,9 @@ class Fetch:
         self._changed = threading.Condition(threading.RLock())
         self._donors = [_Donor(number, url) for number, url in enumerate(dict.fromkeys(urls))]
         # These two are set when the first manifest (a donor's description of its state) arrives.
-        # `_layout` is that manifest. Each later one must have its tensors in the same places.
+        # Each later manifest must have its tensors in the same places.
         self._plan: ChunkPlan | None = None
-        self._layout: Manifest | None = None
+        self._first_manifest: Manifest | None = None
         # For each donor that was dropped, the error that caused it.
         self._errors: list[EverstepError | RemoteProtocolError] = []
         # `run` raises this, if a donor's thread has set it.
@@ -324,7 +324,7 @@ class Fetch:
             donor.failures = 0
             bytes_from = self.report.bytes_from
             bytes_from[donor.url] = bytes_from.get(donor.url, 0) + self._arrival.chunks.size(chunk)
-            is_done = self._plan.landed(donor.number, chunk, digest, time.monotonic())
+            is_done = self._plan.arrived_intact(donor.number, chunk, digest, time.monotonic())
             self._note_progress(chunk, is_done)
 
     def _note_damaged(self, donor: _Donor, chunk: int) -> None:
@@ -376,15 +376,15 @@ class Fetch:
             self._raise_if_cut_off(donor)
             donor.manifest = manifest
             donor.snapshot_id = snapshot_id
-            if self._plan is None or self._layout is None:
+            if self._plan is None or self._first_manifest is None:
                 self._arrival.begin(manifest)
-                self._layout = manifest
+                self._first_manifest = manifest
                 wanted = self._arrival.wanted()
                 # The joiner seems to have these chunks already, judging by their first bytes.
                 held = [chunk for chunk in wanted if self._arrival.may_have(chunk)]
                 self._plan = ChunkPlan(wanted, len(self._donors), held)
                 self._make_primary(donor)
-            elif not manifest.is_laid_out_as(self._layout):
+            elif not manifest.is_laid_out_as(self._first_manifest):
                 raise RecoveryFailed(f"{donor.url} offers a state with a different layout")
             elif self._donors[self._plan.primary].is_lost:
                 self._make_primary(donor)

@@ -38,7 +38,7 @@ from everstep.recovery.snapshot import Snapshot, digest_of, memory_of
 # A state is cut into about this many chunks. They must be small enough that several are fetched
 # within one step, but not too many, since each chunk adds some work to every step.
 CHUNKS_WANTED = 512
-CHUNK_BYTES_LEAST = 64 << 10
+LIVE_CHUNK_BYTES_MIN = 64 << 10
 # Tensors up to this size are *small*, such as counters, scales and generators' states. A joiner's
 # script needs them from its first step on, so they are never left for a later step.
 SMALL_BYTES = 8 << 10
@@ -93,7 +93,7 @@ class LiveSnapshot(Snapshot):
         chunk_bytes = 1 << (manifest.total_bytes // CHUNKS_WANTED).bit_length()
         manifest = msgspec.structs.replace(
             manifest,
-            chunk_bytes=min(CHUNK_BYTES_MAX, max(CHUNK_BYTES_LEAST, chunk_bytes)),
+            chunk_bytes=min(CHUNK_BYTES_MAX, max(LIVE_CHUNK_BYTES_MIN, chunk_bytes)),
             region_bytes=tuple(sizes[region] for region in order),
             tensors=tuple(
                 msgspec.structs.replace(node, region=new_number[node.region])
