@@ -252,3 +252,19 @@ def test_a_mistake_after_a_restart_ends_the_job_unless_an_earlier_attempt_has_tr
 
 def test_without_restarts_progress_does_not_help() -> None:
     assert isinstance(RestartBudget(BudgetPolicy(max_restarts=0)).ask("", 1e6, 10**6), Exhausted)
+
+
+def _node_with_one_of_two_workers_failed(policy: RestartPolicyName) -> RestartMachine:
+    budget = BudgetPolicy(max_restarts=1)
+    machine = RestartMachine(RestartConfig(groups=("",), workers=2, policy=policy, budget=budget))
+    machine.start(0.0)
+    machine.receive(Joined("", 0, 3), 0.0)
+    machine.receive(WorkerGone(group="", start_number=1, local_rank=0, code=1), 1.0)
+    return machine
+
+
+def test_a_node_with_a_tolerated_failure_exits_if_its_last_worker_outlasts_the_rendezvous() -> None:
+    machine = _node_with_one_of_two_workers_failed(RestartPolicyName.MIN_HEALTHY)
+    assert machine.receive(Closed("", "every node has finished"), 2.0) == []
+    last = WorkerGone(group="", start_number=1, local_rank=1, code=0)
+    assert Exit(0) in machine.receive(last, 3.0)

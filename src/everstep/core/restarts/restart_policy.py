@@ -358,11 +358,15 @@ class RestartMachine:
             group.first_trained_start = group.start_number
 
     def _on_clean_exit(self, group: _Group) -> list[RestartAction]:
-        """Finish the group on this node once all its workers have ended without a failure."""
-        if group.alive or group.failures:
+        """Finish the group on this node if this was the last of its workers."""
+        if group.alive:
             return []
         if group.is_closed:
+            # If MIN_HEALTHY has let a failure of this node pass, the others have done the work.
             return self._end(group, _SUCCESS)
+        if group.failures:
+            # The lighthouse will either end the rendezvous round, or close the rendezvous.
+            return []
         if group.nodes_in_round == 1 and group.has_departed:
             # The rendezvous stays open, so that a spare or a new node can run this group.
             return self._end(group, _SUCCESS)
