@@ -268,3 +268,14 @@ def test_a_node_with_a_tolerated_failure_exits_if_its_last_worker_outlasts_the_r
     assert machine.receive(Closed("", "every node has finished"), 2.0) == []
     last = WorkerGone(group="", start_number=1, local_rank=1, code=0)
     assert Exit(0) in machine.receive(last, 3.0)
+
+
+@pytest.mark.parametrize("policy", [RestartPolicyName.MIN_HEALTHY, RestartPolicyName.ANY_FAILED])
+def test_a_drain_during_a_restart_is_the_reason_why_the_group_ends(
+    policy: RestartPolicyName,
+) -> None:
+    machine = _node_with_one_of_two_workers_failed(policy)
+    machine.receive(RoundOver("", "too few are healthy"), 2.0)
+    machine.receive(DrainRequested("SIGTERM"), 3.0)
+    last = WorkerGone(group="", start_number=1, local_rank=1, signal=15)
+    assert GroupEnded("", 92, "SIGTERM") in machine.receive(last, 4.0)

@@ -307,6 +307,7 @@ class RestartMachine:
         group.nodes_in_round = joined.size
         group.alive = dict.fromkeys(range(self._config.workers))
         group.failures = 0
+        group.tolerated_failure = ""
         group.steps = 0
         group.reached = 0
         group.is_killed = False
@@ -437,7 +438,7 @@ class RestartMachine:
                     actions += self._stop_for_good(group, _Outcome(CODE_DRAINED, why), now)
                 case GroupStage.STOPPING:
                     if group.outcome is None:
-                        group.outcome = _Outcome(CODE_DRAINED, group.tolerated_failure)
+                        group.outcome = _Outcome(CODE_DRAINED, why)
                     if self._is_draining:
                         actions += self._kill(group, now)
                 case GroupStage.FINISHED:
