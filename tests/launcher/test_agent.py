@@ -21,6 +21,7 @@ import pytest
 
 from everstep.core.rendezvous.node_messages import NodeHealth, NodeSpec
 from everstep.core.status.events import EventKind
+from everstep.launcher.automatic_groups import groups_of_workers
 from everstep.launcher.worker_logs import WorkerLogs
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
@@ -281,6 +282,30 @@ def test_with_tee_a_line_names_its_group_and_worker(
         if thread.name == "everstep-logs":
             thread.join(TORCH_S)
     assert capfd.readouterr().out == "[group 1, default0]:hello\n"
+
+
+def test_the_options_for_output_mean_the_local_rank_that_an_automatic_group_sees(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    world = settings(
+        "--replica-groups auto --nproc-per-node 4 --tee 1:1,2:1 --redirects 3:1 "
+        "--local-ranks-filter 1 --log-line-prefix-template ${local_rank}/${rank}: x.py"
+    )
+    shown = []
+    for group in "0123":
+        logs = WorkerLogs(groups_of_workers(world), tmp_path, group, 0, 0)
+        files = logs.files(0)
+        if files.is_shown:
+            shown.append(group)
+        if files.stdout is not None:
+            os.write(files.stdout, b"hello\n")
+        logs.finish()
+        for stream in files.streams:
+            stream.join(TORCH_S)
+    assert shown == ["1"]
+    assert capfd.readouterr().out == "1/0:hello\n"
+    found = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*.log")}
+    assert found == {f"group_{rank}/attempt_0/{rank}/stdout.log" for rank in "123"}
 
 
 def test_streams_go_where_redirects_and_tee_say(spawn: Spawner, tmp_path: Path) -> None:

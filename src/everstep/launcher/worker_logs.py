@@ -36,6 +36,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from everstep.launcher.settings import JobSettings
+from everstep.launcher.worker_variables import local_rank_on_node
 
 LAST_WORDS_CHARS_MAX = 4000
 CHUNK_BYTES = 1 << 16
@@ -129,8 +130,10 @@ class WorkerLogs:
     """The output of one start of a group's workers.
 
     Call `files` for each worker, `started` once they all run, and `finish` when they are gone.
-    `parent` is the folder from `make_log_folder`. `base_rank` is the rank of local rank 0.
+    `parent` is the folder from `make_log_folder`. `base_rank` is the rank of the first worker.
     `group` is the replica group's name, or "" in a job without replica groups.
+
+    In the options, the folders and the prefixes, a *local rank* is the worker's LOCAL_RANK.
     """
 
     def __init__(
@@ -142,6 +145,8 @@ class WorkerLogs:
         self._folder = parent / f"attempt_{restarts}" if parent is not None else None
         self._group = group
         self._base_rank = base_rank
+        # This is 0, unless `--replica-groups auto` has made each worker a group of its own.
+        self._first_local_rank = local_rank_on_node(settings, group, 0)
         # The descriptors that the workers will write to. Each worker gets duplicates as it starts,
         # and then `started` closes these.
         self._write_ends: list[int] = []
@@ -153,8 +158,9 @@ class WorkerLogs:
         # of the real terminal on which the output appears.
         self._terminals: dict[tuple[int, int], int] = {}
 
-    def files(self, local_rank: int) -> WorkerFiles:
+    def files(self, index_in_group: int) -> WorkerFiles:
         """Open the streams of one worker, and remove the error file of its previous start."""
+        local_rank = self._first_local_rank + index_in_group
         folder = self._make_folder(local_rank)
         if folder is not None:
             (folder / "error.json").unlink(missing_ok=True)
@@ -266,9 +272,10 @@ class WorkerLogs:
         """Return the prefix of the worker's lines on the console."""
         settings = self._settings
         if settings.log_line_prefix:
+            index_in_group = local_rank - self._first_local_rank
             fields = {
                 "role_name": settings.node.role,
-                "rank": self._base_rank + local_rank,
+                "rank": self._base_rank + index_in_group,
                 "local_rank": local_rank,
                 "hostname": socket.gethostname(),
             }
