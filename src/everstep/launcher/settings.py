@@ -17,6 +17,7 @@ import msgspec
 
 from everstep.core.hangs.hang import HangPolicy
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy
+from everstep.core.lighthouse.agents import WORKERS_MAX
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.restarts.restart_policy import RestartPolicyName
@@ -47,7 +48,6 @@ from everstep.settings.rendezvous_conf import (
 from everstep.settings.worker_environment import without_job
 
 SHUTDOWN_TIMEOUT_S = 30  # torchrun's default
-WORKERS_MAX = 10_000
 # With --restart-on-hang, this is the default of --max-restarts.
 RESTARTS_ON_HANG = 3
 
