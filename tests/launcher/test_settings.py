@@ -444,3 +444,10 @@ def test_devices_that_cannot_be_split_are_said() -> None:
     ):
         with pytest.raises(ConfigError, match=wrong):
             settings("--nproc-per-node gpu x.py", accelerator=accelerator)
+
+
+@pytest.mark.parametrize("no_groups", ["--replica-groups 0", "--replica-group-id="])
+@pytest.mark.parametrize("place", ["", "--lighthouse there:8", "--nnodes 2 --node-rank 0"])
+def test_a_job_that_asks_for_no_groups_keeps_its_master_port(no_groups: str, place: str) -> None:
+    found = settings(f"{no_groups} {place} --master-port 12345 x.py")
+    assert found.meeting.store == ("127.0.0.1", 12345)

@@ -74,10 +74,10 @@ class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
 
     @property
     def has_explicit_groups(self) -> bool:
-        """Whether the options ask for groups by number or name. `auto` does not count."""
+        """Whether the options ask for groups by number or name. `auto` and 0 do not count."""
         if self.replica_groups == AUTO:
             return False
-        return self.is_given("replica_groups") or self.is_given("replica_group_id")
+        return bool(self.replica_groups or self.replica_group_id)
 
     def is_given(self, name: str) -> bool:
         return name in self._given
