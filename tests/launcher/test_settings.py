@@ -8,6 +8,7 @@ import pytest
 from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.restarts.restart_policy import RestartPolicyName
 from everstep.errors import ConfigError
+from everstep.launcher.launched import launched
 from everstep.launcher.settings import JobSettings, RunAs
 from tests.launcher.typed import TOKEN, settings
 
@@ -451,3 +452,29 @@ def test_devices_that_cannot_be_split_are_said() -> None:
 def test_a_job_that_asks_for_no_groups_keeps_its_master_port(no_groups: str, place: str) -> None:
     found = settings(f"{no_groups} {place} --master-port 12345 x.py")
     assert found.meeting.store == ("127.0.0.1", 12345)
+
+
+LISTS_AND_TABLES = """
+replica_groups: 2
+rdzv_conf: {join_timeout: 70, last_call_timeout: 2}
+preload: [json, csv]
+ft_rank_section_timeouts: {load: "1:30:00", step: null}
+tee: {0: 1, 1: 3}
+redirects: {}
+duplicate_stdout_filters: ["-loss, mean", lr]
+"""
+
+
+def test_the_command_that_restarts_one_group_has_the_lists_and_tables_of_the_config_file(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "job.yaml").write_text(LISTS_AND_TABLES)
+    node = settings(f"--config {tmp_path}/job.yaml x.py")
+    _, after_lighthouse = launched(node, "1").command
+    again = settings(after_lighthouse)
+    assert again.replica_groups == ("1",)
+    assert again.rendezvous == node.rendezvous
+    assert again.options.preload == ("json", "csv")
+    assert again.options.ft_rank_section_timeouts == {"load": 5400, "step": None}
+    assert again.options.tee == {0: 1, 1: 3}
+    assert again.options.duplicate_stdout_filters == ("-loss, mean", "lr")

@@ -3,11 +3,14 @@
 import os
 import re
 import time
+from collections.abc import Mapping
 
 from everstep.core.commands import option_words, shell_command
 from everstep.core.status.advice import Advice, advice
 from everstep.core.status.node_news import Launched
-from everstep.launcher.option_table import OPTIONS
+from everstep.launcher.option_kinds import FILTERS, SETTINGS
+from everstep.launcher.option_table import OPTIONS, Option
+from everstep.launcher.options import ParsedOptions
 from everstep.launcher.settings import JobSettings
 
 # These options say where a node meets the others, and which groups it runs. The command that starts
@@ -91,21 +94,42 @@ def _for_one_group(settings: JobSettings, group: str) -> Advice:
 def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]:
     """Return the given options as command-line words, even those from variables and files.
 
-    Secret options and the options named in `without` are left out. So are values that are lists or
-    tables, which only a file can give. They still apply if the words name that file, but are lost
-    if its option, such as `config`, is in `without`.
+    Secret options and the options named in `without` are left out.
     """
     words = []
     for option in OPTIONS:
         if option.is_secret or option.name in without or not settings.options.is_given(option.name):
             continue
-        written = settings.options.raw(option.name).value
         if option.is_switch:
             if getattr(settings.options, option.name):
                 words.append(option.flag)
-        elif isinstance(written, str) and written.startswith("-"):
+            continue
+        text = _as_text(settings.options, option)
+        if text is None:
+            continue
+        if text.startswith("-"):
             # As a word of its own, this value would be taken for an option.
-            words.append(f"{option.flag}={written}")
-        elif isinstance(written, str):
-            words += [option.flag, written]
+            words.append(f"{option.flag}={text}")
+        else:
+            words += [option.flag, text]
     return words
+
+
+def _as_text(options: ParsedOptions, option: Option) -> str | None:
+    """Return the option's value as a command line spells it, or None for an empty list or table."""
+    written = options.raw(option.name).value
+    if isinstance(written, str):
+        return written
+    if not written:
+        return None
+    if isinstance(written, Mapping):
+        # The parsed values are used, since a time such as 1:30:00 cannot follow a name and a colon.
+        parsed = getattr(options, option.name)
+        sign = "=" if option.kind is SETTINGS else ":"
+        return ",".join(
+            f"{key}{sign}{'null' if value is None else value}" for key, value in parsed.items()
+        )
+    if option.kind is FILTERS:
+        # Within a filter, two commas stand for one.
+        return ",".join(item.replace(",", ",,") for item in written)
+    return ",".join(written)
