@@ -10,6 +10,7 @@ from everstep.core.restarts.restart_policy import RestartPolicyName
 from everstep.errors import ConfigError
 from everstep.launcher.launched import launched
 from everstep.launcher.settings import JobSettings, RunAs
+from everstep.settings.receiver import Receiver, receiver
 from tests.launcher.typed import TOKEN, settings
 
 
@@ -478,3 +479,19 @@ def test_the_command_that_restarts_one_group_has_the_lists_and_tables_of_the_con
     assert again.options.ft_rank_section_timeouts == {"load": 5400, "step": None}
     assert again.options.tee == {0: 1, 1: 3}
     assert again.options.duplicate_stdout_filters == ("-loss, mean", "lr")
+
+
+@pytest.mark.parametrize(
+    ("written", "command"),
+    [
+        ("\u201cmail -s x me\u201d", "mail -s x me"),
+        ("\u2018mail -s x me\u2019", "mail -s x me"),
+        ("\u201c/opt/my tools/notify\u201d", '"/opt/my tools/notify"'),
+        ("\u201cnotify\u201d \u201cmy job\u201d", '"notify" "my job"'),
+        ("mail -s \u201cx\u201d me", "mail -s \u201cx\u201d me"),
+    ],
+)
+def test_typographic_quotes_around_a_command_count_as_straight_ones(
+    written: str, command: str
+) -> None:
+    assert receiver(written) == Receiver(command=command)

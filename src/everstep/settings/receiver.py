@@ -16,6 +16,8 @@ HIDDEN = "(secret)"
 _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]*)://")
 _URL_WITHOUT_SCHEME = re.compile(r"[\w-]+(\.[\w-]+)+(:\d+)?/\S*|[\w.-]+:\d+(/\S*)?")
 _MAIL_ADDRESS = re.compile(r"(mailto:)?[\w.+-]+@[\w.-]+")
+# This maps each pair of typographic quotes to the straight pair that a shell understands.
+_STRAIGHT_QUOTES = {"\u201c\u201d": '""', "\u2018\u2019": "''"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,9 +63,14 @@ def _command(text: str) -> str:
         "mail -s job me"          loses its quotes
         "/opt/my tools/notify"    keeps them, since its first word is a path
         "notify" "my job"         keeps them, since they are not one pair
+
+    If the text begins and ends with typographic quotes, those count as straight ones.
     """
     trimmed = spelling.trimmed(text)
-    unquoted = spelling.unquoted(text)
+    ends = trimmed[0] + trimmed[-1]
+    if ends in _STRAIGHT_QUOTES:
+        trimmed = trimmed.translate(str.maketrans(ends, _STRAIGHT_QUOTES[ends]))
+    unquoted = spelling.unquoted(trimmed)
     if unquoted == trimmed:
         return trimmed
     quote = trimmed[0]
