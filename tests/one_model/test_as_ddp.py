@@ -147,4 +147,6 @@ def test_through_a_kill_and_a_return_they_end_as_a_replay_of_the_committed_batch
     ]
     assert {len(main) for main in mains} == {1}
     replayed = replay(EVERYTHING, torch.load(tmp_path / "initial.pt"), steps)
-    torch.testing.assert_close(states[0], replayed, rtol=1e-3, atol=1e-4)
+    # The replay has the main rank's BatchNorm statistics, and a returned group is not the main one.
+    main_group = int(mains[-1][0].partition("-")[0])
+    torch.testing.assert_close(states[main_group * ranks], replayed, rtol=1e-3, atol=1e-4)
