@@ -26,6 +26,10 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 # running along ask for it by name. `EVERSTEP_JOIN=run_along pytest ...` tries any other test so.
 os.environ.setdefault("EVERSTEP_JOIN", "wait")
 
+# Tests run more processes than there are cores. An OpenMP thread that spins while it waits for
+# another would keep that one from running.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
 # Deadlines per example measure the machine, not the code. And the examples are the same each time, but for the soak's:
 # a failure must not depend on the day.
 hypothesis.settings.register_profile("default", deadline=None, derandomize=True, print_blob=True)
