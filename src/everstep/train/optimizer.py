@@ -232,6 +232,7 @@ class Optimizer(torch.optim.Optimizer):
         state = {
             "kind": self._kind,
             "schedulers": schedulers,
+            "scheduler_pace": self._script_schedulers.pace_state(),
             "optimizer": state_of(self._optimizer),
             "began_with": self._edited_settings.state_dict(),
         }
@@ -258,7 +259,11 @@ class Optimizer(torch.optim.Optimizer):
             return
         self._mismatched_job_kind = ""
         optimizer_state = job_state["optimizer"]
+        is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         self._script_schedulers.load_state_dict(job_state["schedulers"])
+        self._script_schedulers.load_pace_state(
+            job_state.get("scheduler_pace", {}), is_from_checkpoint=is_from_checkpoint
+        )
         differing = _differences(self.param_groups, optimizer_state.get("param_groups", []))
 
         # Loading replaces the dicts in `param_groups`, but the script may still hold the old dicts
@@ -277,7 +282,6 @@ class Optimizer(torch.optim.Optimizer):
         # Warn if the loaded state overrides the script's settings. Before the job's first step,
         # every difference is reported. Later, training has changed some settings by itself, so only
         # those that somebody has edited in the script are reported (edited_settings.py).
-        is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         if is_from_checkpoint or self._engine.batches_committed > 0:
             current = settings_of(self._optimizer, self._script_schedulers.find())
             self._edited_settings.warn_of_unused(current, is_from_checkpoint=is_from_checkpoint)

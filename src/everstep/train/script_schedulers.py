@@ -27,6 +27,19 @@ class _Snapshot:
 
     states: list[Any]
     settings: list[dict[str, Any]]
+    is_committed: bool
+
+
+@dataclasses.dataclass(frozen=True)
+class _Pace:
+    """How often the script steps its schedulers. All groups must hold the same opinion of that."""
+
+    # Whether it steps them after each step, and not less often, as once per epoch. Only then is a
+    # call undone. True is the safer guess, since few aborted steps are the last of an epoch.
+    is_per_step: bool = True
+    # It is a guess until the job has seen what the script does after a committed step. An aborted
+    # step proves nothing, since a script may skip `scheduler.step()` only then.
+    is_guess: bool = True
 
 
 class ScriptSchedulers:
@@ -37,10 +50,7 @@ class ScriptSchedulers:
         self._optimizers = optimizers
         self._found: dict[str, Any] | None = None
         self._snapshot: _Snapshot | None = None
-        # Whether the script steps the schedulers after each step, or less often, as once per epoch.
-        # To find out, a snapshot is taken after this process's first committed step, and compared
-        # before the next vote. Until then this is None. Nothing is undone unless it is True.
-        self._is_stepped_per_step: bool | None = None
+        self._pace = _Pace()
 
     def find(self) -> dict[str, Any]:
         """Return the schedulers by name. Every group has the same set of names.
@@ -67,14 +77,22 @@ class ScriptSchedulers:
 
     def before_step(self) -> None:
         """Learn how often the script steps the schedulers, or undo what followed an abort."""
-        if self._snapshot is not None and self._is_stepped_per_step is None:
-            self._is_stepped_per_step = self._states() != self._snapshot.states
-            self._snapshot = None
+        self._pace = self._observed_pace()
         self.undo_aborted_step()
+        if self._snapshot is not None and self._snapshot.is_committed:
+            self._snapshot = None
+
+    def _observed_pace(self) -> _Pace:
+        if self._snapshot is None or not self._snapshot.is_committed:
+            return self._pace
+        return _Pace(is_per_step=self._states() != self._snapshot.states, is_guess=False)
 
     def undo_aborted_step(self) -> None:
         """Undo the `scheduler.step()` that has followed an aborted step."""
-        if self._snapshot is None or not self._is_stepped_per_step:
+        if self._snapshot is None or self._snapshot.is_committed:
+            return
+        # If the script has stepped no scheduler, any change of the settings is its own, and stays.
+        if self._states() == self._snapshot.states:
             return
         for scheduler, state in zip(self.find().values(), self._snapshot.states, strict=True):
             scheduler.load_state_dict(copy.deepcopy(state))
@@ -86,16 +104,25 @@ class ScriptSchedulers:
     def step_decided(self, is_committed: bool) -> None:
         """Take a snapshot if `before_step` will need one."""
         self._snapshot = None
-        is_learning = self._is_stepped_per_step is None
-        # While `_is_stepped_per_step` is unknown, a snapshot after a committed step serves to learn
-        # it. From then on, a snapshot after an aborted step is what `undo_aborted_step` restores.
-        is_needed = is_committed if is_learning else not is_committed
+        # A snapshot after a committed step serves to learn the pace. One after an aborted step is
+        # what `undo_aborted_step` restores.
+        is_needed = self._pace.is_guess if is_committed else self._pace.is_per_step
         if self.find() and is_needed:
             settings = [_copy_of_settings(group) for group in self._optimizers[0].param_groups]
-            self._snapshot = _Snapshot(self._states(), settings)
+            self._snapshot = _Snapshot(self._states(), settings, is_committed)
 
     def _states(self) -> list[Any]:
         return [copy.deepcopy(scheduler.state_dict()) for scheduler in self.find().values()]
+
+    def pace_state(self) -> dict[str, bool]:
+        """Return how often the script steps the schedulers, for a joiner or a checkpoint."""
+        return dataclasses.asdict(self._observed_pace())
+
+    def load_pace_state(self, state: dict[str, bool], *, is_from_checkpoint: bool) -> None:
+        """Load what `pace_state` has returned. The state of an earlier release is empty."""
+        pace = _Pace(**state)
+        # The script may have been edited since the checkpoint, so the job learns the pace again.
+        self._pace = _Pace(pace.is_per_step, is_guess=pace.is_guess or is_from_checkpoint)
 
     def state_dict(self) -> dict[str, Any]:
         self.undo_aborted_step()

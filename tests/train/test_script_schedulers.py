@@ -1,0 +1,81 @@
+"""A scheduler that the script steps itself keeps to the job's steps, in every group."""
+
+import pytest
+import torch
+from torch.optim.lr_scheduler import ExponentialLR
+
+import everstep as es
+from tests.kit.loop import assert_same_weights, wrap
+from tests.train.returns import with_a_return
+
+
+def make(manager):
+    """Return the module, its scheduler, and a function that commits or aborts a step."""
+    net = torch.nn.Linear(1, 1)
+    model, optimizer = wrap(manager, net)
+
+    def step(*, is_good):
+        optimizer.zero_grad()
+        model(torch.ones(1, 1)).square().mean().backward()
+        if not is_good:
+            manager.report_error(ValueError("a bad batch"))
+        return optimizer.step()
+
+    return net, ExponentialLR(optimizer, 0.999), step
+
+
+@pytest.mark.parametrize("is_per_step", [True, False])
+def test_a_joiner_whose_first_step_aborts_keeps_the_schedule_of_the_others(is_per_step):
+    """A script that is not `is_per_step` ends an epoch with each aborted step."""
+
+    def script(run):
+        net, scheduler, step = make(run.manager)
+        while run.manager.current_step() < run.end:
+            is_first_of_joiner = run.has_returned and not run.life.steps
+            result = run.note(step(is_good=not is_first_of_joiner))
+            if is_per_step or (not result and result.step > 0):
+                scheduler.step()
+        return scheduler.last_epoch, net.state_dict()
+
+    older, joiner = with_a_return(script, join="wait")
+    assert joiner.seen[0] == older.seen[0] > 0
+    assert_same_weights([older.seen[1], joiner.seen[1]])
+
+
+def train(folder, epochs, *, is_per_step):
+    """Make one start of a job. Each epoch lists which of its steps are good."""
+    with es.Manager() as manager:
+        _, scheduler, step = make(manager)
+        es.Checkpointer(manager, folder)
+        for epoch in epochs:
+            for is_good in epoch:
+                step(is_good=is_good)
+                if is_per_step:
+                    scheduler.step()
+            if not is_per_step:
+                scheduler.step()
+    return scheduler.last_epoch
+
+
+def test_an_abort_before_the_first_commit_of_a_start_does_not_advance_the_schedule(tmp_path):
+    assert train(tmp_path, [[False, False, True]], is_per_step=True) == 1
+    assert train(tmp_path, [[False, True]], is_per_step=True) == 2
+
+
+def test_an_epoch_that_ends_with_an_abort_advances_its_schedule_even_after_a_resume(tmp_path):
+    assert train(tmp_path, [[False, True, False], [True]], is_per_step=False) == 2
+    assert train(tmp_path, [[False], [True, True]], is_per_step=False) == 4
+
+
+def test_a_script_may_step_its_scheduler_more_often_after_a_resume(tmp_path):
+    assert train(tmp_path, [[True, True]], is_per_step=False) == 1
+    assert train(tmp_path, [[True, False, True]], is_per_step=True) == 3
+
+
+def test_a_rate_that_the_script_sets_after_a_first_step_that_aborted_is_kept():
+    with es.Manager() as manager:
+        _, scheduler, step = make(manager)
+        step(is_good=False)
+        scheduler.optimizer.param_groups[0]["lr"] = 0.5
+        step(is_good=True)
+        assert scheduler.optimizer.param_groups[0]["lr"] == 0.5
