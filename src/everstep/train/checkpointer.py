@@ -8,6 +8,7 @@ A *history* is one unbroken run of the job's steps, which begins at step 0 or at
 
 import atexit
 import contextlib
+import dataclasses
 import logging
 import numbers
 import re
@@ -362,10 +363,34 @@ class Checkpointer(Checkpoints):
         with _not_a_hang():
             if state is not None and self._has_save_to_begin:
                 self._begin_save(state(), is_last=True)
-            while self._latest_save is not None and not self._latest_save.wait(WAIT_SLICE_S):
-                here.heartbeat()
+            self._wait_for_save()
+            if state is not None and self._should_save_again:
+                self._rename_writer()
+                self._begin_save(state(), is_last=True)
+                self._wait_for_save()
         if state is not None and self._step_to_save is not None and self._rank == 0:
             self._report_outcome(self._step_to_save)
+
+    def _wait_for_save(self) -> None:
+        while self._latest_save is not None and not self._latest_save.wait(WAIT_SLICE_S):
+            here.heartbeat()
+
+    @property
+    def _should_save_again(self) -> bool:
+        """Whether the last step has had only a periodic save, which has failed."""
+        # Several ranks could not decide alike. Only rank 0 knows whether a save was completed, and
+        # it cannot tell the others, since the group may have left the job by now.
+        if self._ranks > 1 or self._step_to_save is None or self._latest_save is None:
+            return False
+        save = self._latest_save
+        # A save that has timed out may still have a call under way that writes into this folder.
+        return bool(save.failure) and not save.is_last and not save.has_timed_out
+
+    def _rename_writer(self) -> None:
+        """Keep the next save off the files of the failed one, which may be complete after all."""
+        assert self._writer is not None
+        name = files.digest_of(self._writer.name.encode())
+        self._writer = dataclasses.replace(self._writer, name=name)
 
     def _report_outcome(self, last_step: int) -> None:
         """Tell `everstep run` whether the last step is saved. If not, `everstep run` exits with 1.

@@ -137,6 +137,30 @@ def test_whichever_call_fails_in_a_save_the_newest_two_checkpoints_stay(
     assert first > 20
 
 
+@pytest.mark.parametrize(("when", "file"), [("before", "__0_0.distcp"), ("after", ".metadata.tmp")])
+def test_a_periodic_save_of_the_last_step_that_has_failed_is_made_again_at_the_end(
+    tmp_path, faulty, caplog, when, file
+):
+    def begin_outage(call, path):
+        if call in ("write", "mv") and path.endswith(file):
+            faulty.before = failing(STALE, 0, 1000)
+            raise STALE
+
+    net = torch.nn.Linear(4, 1)
+    with es.Manager() as manager:
+        manager.register("model", net)
+        checkpointer = es.Checkpointer(manager, faulty.url(tmp_path), every_steps=1, retry_s=0)
+        manager.start_step()
+        assert manager.should_commit()
+        setattr(faulty, when, begin_outage)
+        manager.start_step()
+        wait_for_saves()
+        assert "the checkpoint of step 1 was not written" in caplog.text
+        faulty.reset()
+    assert checkpointer.failure is None
+    assert same(Drifting(tmp_path).run(0), net)
+
+
 def test_a_storage_that_has_no_empty_folders_will_do(tmp_path, faulty):
     def hide_empty_folders(call, path):
         if call == "ls" and not contents(Path(path)):

@@ -37,6 +37,7 @@ class BackgroundSave:
         which the job ends. Both callbacks get the time at which the save began, and `on_failure`
         also the reason.
         """
+        self.is_last = is_last
         self.has_timed_out = False
         # The reason why the checkpoint was not written, or "".
         self.failure = ""
@@ -45,7 +46,6 @@ class BackgroundSave:
         self._copy = copy
         self._timeout_s = timeout_s
         self._previous = previous
-        self._is_last = is_last
         self._on_complete = on_complete
         self._on_failure = on_failure
         self._started_at = time.monotonic()
@@ -148,7 +148,7 @@ class BackgroundSave:
             return
         self.failure = why
         self._on_failure(self._started_at, why)
-        if self._is_last:
+        if self.is_last:
             log.error(
                 "%s was not written (%s), and the job ends without it", self._description, why
             )
