@@ -176,6 +176,21 @@ def test_what_would_change_the_training_is_refused() -> None:
     manager.shutdown()
 
 
+def test_outer_optimizers_are_refused_if_their_parameter_groups_have_different_rates() -> None:
+    manager = make()
+    net = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 1))
+    sgd = torch.optim.SGD(net.parameters(), lr=0.1)
+    outer = [torch.optim.SGD([{"params": part.parameters(), "lr": 0.7}]) for part in net]
+    try:
+        outer[1].param_groups[0]["lr"] = 0.3
+        with pytest.raises(ConfigError, match="the same settings for all parameters"):
+            torchft.DiLoCo(manager, [*net], sgd, outer, sync_every=2)
+        outer[1].param_groups[0]["lr"] = 0.7
+        torchft.DiLoCo(manager, [*net], sgd, outer, sync_every=2)
+    finally:
+        manager.shutdown()
+
+
 def test_the_address_of_torchfts_lighthouse_is_not_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("EVERSTEP_LIGHTHOUSE", raising=False)
     monkeypatch.setenv("TORCHFT_LIGHTHOUSE", "http://host:29510")

@@ -230,9 +230,9 @@ class DiLoCo(_CountsSteps):
         # torchft allows an outer optimizer for each fragment. Here the first one updates all
         # fragments, so all must have the same settings.
         outer = outer_optimizer if isinstance(outer_optimizer, list) else [outer_optimizer]
-        have_same_defaults = all(each.defaults == outer[0].defaults for each in outer)
+        have_same_settings = all(_settings_of(each) == _settings_of(outer[0]) for each in outer)
         has_several_groups = any(len(each.param_groups) > 1 for each in outer)
-        if not have_same_defaults or has_several_groups:
+        if not have_same_settings or has_several_groups:
             raise ConfigError(
                 "Everstep's DiLoCo has one outer optimizer, "
                 "with the same settings for all parameters"
@@ -249,6 +249,12 @@ class DiLoCo(_CountsSteps):
             delay=fragment_sync_delay,
             alpha=fragment_update_alpha,
         )
+
+
+def _settings_of(optimizer: torch.optim.Optimizer) -> tuple[type, dict[str, object]]:
+    """Return the optimizer's class, and the settings with which it updates its first group."""
+    group = optimizer.param_groups[0]
+    return type(optimizer), {name: group.get(name) for name in optimizer.defaults}
 
 
 def _with_parameters(
