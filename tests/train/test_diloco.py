@@ -78,3 +78,17 @@ def test_what_cannot_be_averaged_so_is_refused() -> None:
             es.DiLoCo(manager, net, sgd, sync_every=10, fragments=[net[0]])
         with pytest.raises(es.ConfigError, match="pass torch's module and optimizer"):
             es.DiLoCo(manager, es.DistributedDataParallel(manager, net), sgd, sync_every=10)
+
+
+@pytest.mark.parametrize("fragments", [1, 2])
+def test_the_last_parameter_may_have_no_elements(fragments: int) -> None:
+    net = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+    net[1].empty = torch.nn.Parameter(torch.zeros(0))
+    sgd = torch.optim.SGD(net.parameters(), lr=0.1)
+    with es.Manager() as manager:
+        diloco = es.DiLoCo(manager, net, sgd, sync_every=fragments, fragments=fragments)
+        for _ in range(2):
+            net(torch.ones(1, 2)).sum().backward()
+            sgd.step()
+            diloco.step()
+        assert manager.current_step() == 2

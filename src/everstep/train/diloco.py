@@ -295,14 +295,14 @@ def _split(
 
 def _assign_by_size(parameters: Parameters, count: int) -> list[int]:
     """Return each parameter's fragment number. The fragments are contiguous and of similar size."""
-    total = sum(parameter.numel() for parameter in parameters)
+    total = max(1, sum(parameter.numel() for parameter in parameters))
     elements_before = 0
     fragment_numbers = []
     for parameter in parameters:
         # Think of all elements in one row, cut into `count` equal ranges. A parameter goes to the
-        # range in which its middle lies.
+        # range in which its middle lies. An empty one at the row's end goes to the last range.
         middle = elements_before + parameter.numel() / 2
-        fragment_numbers.append(int(middle * count / total))
+        fragment_numbers.append(min(int(middle * count / total), count - 1))
         elements_before += parameter.numel()
     return fragment_numbers
 
