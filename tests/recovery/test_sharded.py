@@ -86,3 +86,19 @@ def test_it_arrives_over_a_transport_of_ones_own(mesh: DeviceMesh) -> None:
     state: Any = arrival.state()
     assert isinstance(state["model"]["w"], DTensor)
     assert torch.equal(local, torch.arange(8.0).view(2, 4))
+
+
+def test_the_result_of_an_asynchronous_collective_is_waited_for(mesh: DeviceMesh) -> None:
+    parts = spread(torch.arange(8.0).view(2, 4), mesh)
+    whole = parts.redistribute(placements=[Replicate(), Replicate()], async_op=True)
+    assert type(whole.to_local()) is not torch.Tensor
+    own = {"spread": spread(torch.zeros(8, 4), mesh, first=Replicate()), "plain": torch.zeros(8, 4)}
+    with serving(Snapshot.lend({"model": {"spread": whole, "plain": whole.to_local()}})) as (
+        _,
+        url,
+    ):
+        state: Any = fetched(url, expected={"model": own})
+    # The fake group may leave any bits in the result, so they are compared as integers.
+    bits = whole.to_local().view(torch.int32)
+    assert torch.equal(state["model"]["spread"].to_local().view(torch.int32), bits)
+    assert torch.equal(state["model"]["plain"].view(torch.int32), bits)

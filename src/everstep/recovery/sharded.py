@@ -28,10 +28,14 @@ def is_sharded(value: object) -> bool:
 
 def local_of(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's part of a DTensor, or all of any other tensor, without a copy."""
-    if not is_sharded(tensor):
-        return tensor.detach()
-    with torch.no_grad():
-        local: torch.Tensor = tensor.to_local()  # type: ignore[attr-defined]
+    local = tensor
+    if is_sharded(tensor):
+        with torch.no_grad():
+            local = tensor.to_local()  # type: ignore[attr-defined]
+    # The result of a collective such as `redistribute(async_op=True)` is wrapped in this class, and
+    # must be waited for. The docs of `to_local` name the class, but no public module exports it.
+    if type(local).__name__ == "AsyncCollectiveTensor":
+        local = local.wait()  # type: ignore[attr-defined]
     return local.detach()
 
 
