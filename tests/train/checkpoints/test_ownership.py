@@ -77,6 +77,18 @@ def test_two_jobs_that_write_the_same_step_at_once_do_not_mix(tmp_path, faulty):
     assert same(Drifting(subfolder).run(0), earlier)
 
 
+def test_a_step_that_is_saved_again_can_be_turned_back_into_the_earlier_save(tmp_path):
+    earlier = Drifting(tmp_path / "earlier").run(1)
+    step = tmp_path / "job" / "step-1"
+    later = Drifting(step.parent).run(
+        1, after_step=lambda _: (tmp_path / "earlier" / "step-1").rename(step)
+    )
+    assert same(Drifting(step.parent).run(0), later)
+    (backup,) = step.glob("everstep-*.replaced-metadata")
+    backup.replace(step / ".metadata")
+    assert same(Drifting(step.parent).run(0), earlier)
+
+
 def test_a_job_that_loses_the_folder_after_a_save_deletes_nothing(tmp_path, faulty):
     Drifting(tmp_path).run(1)
 

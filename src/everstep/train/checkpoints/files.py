@@ -6,6 +6,8 @@
         everstep-WRITER.json        the Proof: the job's name, and digests (checksums) of the above
         everstep-WRITER.begun.json  the Intent: announces a save; exists only during the save
         everstep-WRITER.rank1.json  a Receipt: what rank 1 has written; exists only during the save
+        everstep-WRITER.replaced-metadata
+                                    the index of an earlier save of this step; no code reads it
         damaged.txt                 left by a job that found this checkpoint damaged
 
 Three ids say who has written a checkpoint, from the longest-lived to the shortest:
