@@ -134,7 +134,9 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     # address of this connection.
     own_host, *_ = sock.getsockname()
     servers_host, *_ = sock.getpeername()
-    is_on_servers_host = own_host == servers_host
+    # The two may differ on one host: Debian resolves the host's own name to 127.0.1.1, and a
+    # connection to that address comes from 127.0.0.1.
+    is_on_servers_host = own_host == servers_host or is_loopback(servers_host)
     return Link(sock, address if is_on_servers_host else own_host, on_message), store
 
 
