@@ -2,12 +2,19 @@
 
 import datetime
 import json
+import resource
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from multiprocessing.connection import Connection
 from typing import Any
 
 import pytest
-from torch.distributed import DistStoreError, PrefixStore, TCPStore  # type: ignore[attr-defined]
+from torch.distributed import (  # type: ignore[attr-defined]
+    DistError,
+    DistStoreError,
+    PrefixStore,
+    TCPStore,
+)
 from torch.distributed.elastic.rendezvous import (
     RendezvousClosedError,
     RendezvousConnectionError,
@@ -23,6 +30,7 @@ from everstep.errors import ConfigError
 from everstep.integrations.torchrun import EverstepRendezvousHandler, create_handler, get_handler
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
+from tests.kit.forks import Forked
 from tests.link.test_node import here
 from tests.support.waiting import wait_until
 
@@ -250,3 +258,20 @@ def test_a_round_that_ends_while_workers_are_numbered_is_answered_for(agents: Ag
 def test_a_wrong_key_is_an_error_before_anything_is_connected(agents: Agents) -> None:
     with pytest.raises(ConfigError, match="did you mean last_call_timeout"):
         create_handler(parameters(agents.address, 1, 1, {"lastcall_timeout": "3"}))
+
+
+def host_a_round_without_descriptors(address: str, pipe: Connection) -> None:
+    handler = create_handler(parameters(address, 1, 1, {}))
+    assert not handler.is_closed()
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard_limit))
+    try:
+        handler.next_rendezvous()
+    except Exception as error:
+        pipe.send((isinstance(error, DistError), repr(error)))
+
+
+def test_a_store_that_cannot_be_opened_raises_its_own_error(agents: Agents) -> None:
+    with Forked(host_a_round_without_descriptors, agents.address) as agent:
+        is_the_stores_error, text = agent.hear()
+    assert is_the_stores_error, text

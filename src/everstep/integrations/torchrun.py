@@ -149,10 +149,11 @@ class EverstepRendezvousHandler(RendezvousHandler):
         self._server = None
         try:
             info = self._client.next_round(self._open_store)
-            store = AgentStore(self._client, info)
         except EverstepError as error:
             self._was_spare = isinstance(error, RendezvousEnded) and error.was_spare
             raise _as_torch_error(error) from error
+        try:
+            store = AgentStore(self._client, info)
         except DistError:
             if self._client.wait_changed(
                 lambda client: not client.is_in(info), ROUND_OVER_NOTICE_TIMEOUT_S
