@@ -3,6 +3,7 @@
 import contextlib
 import os
 import signal
+import socket
 import threading
 import time
 from collections.abc import Iterator
@@ -57,6 +58,28 @@ def test_a_rank_that_is_to_leave_before_its_leader_has_begun_takes_its_group_alo
                 assert presence.changed.wait_for(lambda p=presence: p.replica.has_left, DEADLINE_S)  # type: ignore[misc]
         for end in [threads.submit(p.__exit__, None, None, None) for p in team]:
             end.result(DEADLINE_S)
+
+
+def test_ranks_whose_store_has_an_ipv6_address_find_each_other() -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this host has no IPv6")
+    store = TCPStore("::1", 0, is_master=True, wait_for_workers=False)
+
+    def join_and_leave(rank: int) -> None:
+        place = GroupSettings(rank=rank, size=2, store=("::1", store.port))
+        config = ReplicaConfig(replica_id="0", nonce="n")
+        with make_presence(ManagerSettings(group=place), config, None) as presence:
+            assert presence.siblings is not None
+
+    with ThreadPoolExecutor(2) as threads:
+        leader = threads.submit(join_and_leave, 0)
+        # A leader that cannot start fails at once, and a follower would wait long for it.
+        wait_until(lambda: leader.done() or store.num_keys() > 0, DEADLINE_S)
+        if not leader.done():
+            join_and_leave(1)
+        leader.result(DEADLINE_S)
 
 
 def obstinate(rank: int, port: int, pipe: Connection) -> None:

@@ -44,7 +44,7 @@ from everstep.core.member.replica_events import (
     ToLeader,
 )
 from everstep.core.messages import Goodbye
-from everstep.core.types import QuorumId, host_and_port
+from everstep.core.types import QuorumId, host_and_port, joined
 from everstep.engine.presence import Presence, address_towards
 from everstep.engine.siblings import Siblings
 from everstep.errors import ConfigError, GroupFailed
@@ -101,8 +101,7 @@ class RankPresence(Presence):
             return address_towards(self._settings.lighthouse)
         store = self._settings.group.store
         if store is not None:
-            host, port = store
-            return address_towards(f"http://{host}:{port}")
+            return address_towards(f"http://{joined(store)}")
         return "127.0.0.1"
 
     # ---- where the ranks find their leader
