@@ -49,7 +49,7 @@ def test_a_rank_that_is_to_leave_before_its_leader_has_begun_takes_its_group_alo
         starts = [threads.submit(p.__enter__) for p in first]
         # one rank is still missing: the leader's machine is not made
         if isinstance(asked, FollowerPresence):
-            wait_until(lambda: asked._asked_grace_s is None, DEADLINE_S)
+            wait_until(lambda: not asked._requests_to_leave, DEADLINE_S)
         starts += [threads.submit(p.__enter__) for p in team if p not in first]
         for start in starts:
             start.result(DEADLINE_S)

@@ -11,6 +11,7 @@ abort their collectives and raise GroupFailed in the script. The leader closes i
 lighthouse sees the group fail. If a script has not ended after EXIT_GRACE_S, its process exits.
 """
 
+import collections
 import dataclasses
 import datetime
 import functools
@@ -59,6 +60,8 @@ STARTUP_MARGIN_S = 60.0
 STORE_TIMEOUT_S = 2.0
 # A rank that leaves the job waits this long for the other ranks to leave too.
 LEAVE_TIMEOUT_S = 60.0
+# If more requests to leave than this wait at once, the oldest are dropped.
+REQUESTS_TO_LEAVE_MAX = 64
 # After its group has failed, the script has this long to end by itself.
 EXIT_GRACE_S = 5.0
 # A long wait is cut into slices, so that Python runs signal handlers in between.
@@ -87,11 +90,16 @@ class RankPresence(Presence):
 
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
-    # A request to leave waits here until the channel's thread feeds it to the state machine. The
-    # value is the time that the group gets to reach a step boundary. None means that none waits.
-    _asked_grace_s: float | None = None
     # The address and key of the leader's `_siblings_store`, as a follower has read them last.
     _siblings_store_access: tuple[str, bytes]
+
+    def __init__(self, settings: ManagerSettings, config: ReplicaConfig, host: str | None) -> None:
+        super().__init__(settings, config, host)
+        # Requests to leave wait here until the channel's thread feeds them to the state machine.
+        # A deque needs no lock, which a signal handler could not take.
+        self._requests_to_leave: collections.deque[AskToLeave] = collections.deque(
+            maxlen=REQUESTS_TO_LEAVE_MAX
+        )
 
     def _own_host(self) -> str:
         """Return the address at which other processes reach this host."""
@@ -201,17 +209,15 @@ class RankPresence(Presence):
         This takes no lock, since a thread that a signal has interrupted may hold it. The channel's
         thread passes the request on, at the latest when a follower sends its next heartbeat.
         """
-        self._asked_grace_s = grace_s
+        self._requests_to_leave.append(AskToLeave(grace_s))
 
     # ---- on the thread of the channel, which connects the leader and its followers
     def _feed_from_channel(self, message: FromRank | ToFollower | None = None) -> None:
-        """Feed the state machine this rank's request to leave, if any, and then the message."""
+        """Feed the state machine the waiting requests to leave, if any, and then the message."""
         assert self._driver is not None
-        grace_s = self._asked_grace_s
-        self._asked_grace_s = None
         try:
-            if grace_s is not None:
-                self.feed(AskToLeave(grace_s))
+            while self._requests_to_leave:
+                self.feed(self._requests_to_leave.popleft())
             if message is not None:
                 self._driver.receive(message)
         except Exception as error:
@@ -328,7 +334,7 @@ class LeaderPresence(RankPresence):
             self._feed_from_channel(FromRank(rank, message))
         elif isinstance(message, RankDid) and isinstance(message.event, AskToLeave):
             # The machine does not exist yet, so the request is kept for it.
-            self._asked_grace_s = message.event.grace_s
+            self._requests_to_leave.append(message.event)
 
     def on_rank_lost(self, rank: int, detail: str) -> None:
         if self._has_everyone_left:
