@@ -61,6 +61,9 @@ SILENCE_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 1.0
 # With several lighthouses, the connect timeout after which the next one is tried.
 TRY_NEXT_AFTER_S = 1.5
+# These requests do no harm if they arrive twice. Any other might: a second `kill`, for example,
+# would hit the workers that were started after the first.
+REPEATABLE_REQUESTS = frozenset({"stop", "admit-node", "alarms"})
 
 log = logging.getLogger("everstep.link")
 _decode_event = msgspec.json.Decoder(JobEvent).decode
@@ -79,10 +82,12 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
     - `new-history` gives up the state that the job's members hold.
 
     Raises ConfigError if there is no such job, group or node, LighthouseRefused for a wrong token,
-    and LighthouseUnreachable.
+    and LighthouseUnreachable. The last may also mean that the request has arrived, and only its
+    answer was lost. Its message then says so.
     """
     path = f"/api/v1/{request}?{urlencode({'job': target.credentials.job_id, **query})}"
-    return _request_in_turn(target, "POST", path, "operate")
+    may_repeat = request in REPEATABLE_REQUESTS
+    return _request_in_turn(target, "POST", path, "operate", may_repeat=may_repeat)
 
 
 def due_alarms(target: LinkTarget, wanted: Ask) -> Answer:
@@ -179,8 +184,12 @@ def _check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: st
         raise ConfigError(not_a_lighthouse_message(url))
 
 
-def _request_in_turn(target: LinkTarget, method: str, path: str, scope: str) -> str:
+def _request_in_turn(
+    target: LinkTarget, method: str, path: str, scope: str, *, may_repeat: bool = True
+) -> str:
     """Try the target's lighthouses in turn, and return the text of the first that answers.
+
+    Without `may_repeat`, a request that was sent and got no answer goes to no further address.
 
     Raises LighthouseUnreachable if none answers, or for status 503. An answer with any other error
     status raises as `ask` describes.
@@ -188,6 +197,7 @@ def _request_in_turn(target: LinkTarget, method: str, path: str, scope: str) -> 
     # This says for each address that was tried why it has failed.
     reasons = []
     for url in target.urls:
+        may_have_arrived = False
         try:
             # Connecting gets a short timeout while other addresses are left to try. The request
             # itself always gets the full timeout.
@@ -196,6 +206,7 @@ def _request_in_turn(target: LinkTarget, method: str, path: str, scope: str) -> 
                 target, url, target.connect_timeout_s if is_last else TRY_NEXT_AFTER_S
             )
             connection.sock.settimeout(target.connect_timeout_s)
+            may_have_arrived = True
             try:
                 response = request(connection, target, method, urlsplit(url).path + path, scope)
                 _check_that_a_lighthouse_answers(response, url)
@@ -208,6 +219,12 @@ def _request_in_turn(target: LinkTarget, method: str, path: str, scope: str) -> 
             finally:
                 connection.close()
         except (OSError, http.client.HTTPException) as error:
+            if may_have_arrived and not may_repeat:
+                raise LighthouseUnreachable(
+                    f"no answer from {url} ({describe_error(error)}), so it is unknown whether the "
+                    f"request has arrived: check with `{target.command('status')}` before you "
+                    "repeat it, and leave that address out if it stays silent"
+                ) from error
             reasons.append(describe_error(error))
     else:
         raise LighthouseUnreachable(
