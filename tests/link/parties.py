@@ -110,6 +110,8 @@ class Server:
     def __init__(self, token: bytes | None, handshake_s: float) -> None:
         self.recorder = Recorder()
         self.url = ""
+        # The addresses that the server names to its clients, as under failover.
+        self.doors: tuple[str, ...] = ()
         self._token = token
         self._handshake_s = handshake_s
         self._loop = asyncio.new_event_loop()
@@ -150,7 +152,11 @@ class Server:
     async def _start(self) -> web.AppRunner:
         limit_s = self._handshake_s
         self._server = LinkServer(
-            self.recorder, self._token, handshake_s=limit_s, first_message_timeout_s=limit_s
+            self.recorder,
+            self._token,
+            handshake_s=limit_s,
+            first_message_timeout_s=limit_s,
+            doors=lambda: self.doors,
         )
         app = web.Application()
         app.router.add_get("/link", self._server.handle)

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import itertools
 import os
 import signal
 import socket
 import threading
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -13,7 +15,7 @@ import pytest
 from everstep.core.messages import Goodbye, ToMember, Waiting
 from everstep.errors import LighthouseUnreachable
 from everstep.link.client import QUEUE_MESSAGES_MAX, RETRY_MAX_S
-from tests.link.parties import Party, StuckParty, beat, serving
+from tests.link.parties import DEADLINE_S, Party, StuckParty, beat, serving
 from tests.support import proc
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
@@ -198,3 +200,21 @@ def test_nothing_is_left_of_a_closed_client() -> None:
         wait_until(
             lambda: len(os.listdir("/proc/self/fd")) <= before, what="its descriptors are closed"
         )
+
+
+def test_a_client_that_has_learned_more_addresses_keeps_its_pauses_short() -> None:
+    with listening() as (door, door_url), contextlib.ExitStack() as stack:
+        with serving() as server:
+            server.doors = (door_url.removeprefix("http://"),)
+            stack.enter_context(Party(server.url)).events.expect("open")
+        door.settimeout(DEADLINE_S)
+        tried_at = []
+        for _ in range(10):
+            connection, _ = door.accept()
+            with connection:
+                tried_at.append(time.monotonic())
+                connection.recv(1 << 16)
+                connection.sendall(b"HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n")
+    # By now the pauses have reached their limit, and a pause is at least half of the limit.
+    last_pauses_s = [later - earlier for earlier, later in itertools.pairwise(tried_at[-3:])]
+    assert min(last_pauses_s) < RETRY_MAX_S / 2

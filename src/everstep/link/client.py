@@ -39,7 +39,7 @@ from everstep.net.peer_auth import set_tcp_options
 # The pause between connection attempts begins at RETRY_FIRST_S and doubles up to RETRY_MAX_S.
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
-# This replaces RETRY_MAX_S if the client was given several addresses. A lighthouse that takes over
+# This replaces RETRY_MAX_S if the client knows several addresses. A lighthouse that takes over
 # from another may have to handle a failure at once, so its clients must find it quickly.
 RETRY_MAX_OF_SEVERAL_S = 0.25
 # After a link that has lived this long, the pauses begin at RETRY_FIRST_S again.
@@ -247,7 +247,6 @@ class LinkClient(Generic[MessageT]):
         # comes next.
         next_deadline = min(give_up_at, time.monotonic() + WARN_AFTER_S)
         backoff_s = RETRY_FIRST_S
-        backoff_max_s = RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
         # Without a context of ours, True selects the default TLS checks.
         connector = aiohttp.TCPConnector(
@@ -304,7 +303,12 @@ class LinkClient(Generic[MessageT]):
                 await asyncio.sleep(
                     pause_s if self._has_ever_opened else min(pause_s, next_deadline - now)
                 )
-                backoff_s = min(backoff_s * 2, backoff_max_s)
+                backoff_s = min(backoff_s * 2, self._backoff_max_s)
+
+    @property
+    def _backoff_max_s(self) -> float:
+        """The longest pause between attempts. It shrinks if `_try_other_doors` adds addresses."""
+        return RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
 
     def _note_doors(self, doors: tuple[str, ...]) -> None:
         self._doors = doors
