@@ -51,6 +51,15 @@ def test_a_long_text_keeps_the_address_of_the_page():
     assert text.endswith("page: here\n```")
 
 
+@pytest.mark.parametrize("body", ["`" * 1500, "@ " * 5000], ids=["backticks", "mentions"])
+def test_a_message_for_discord_stays_within_its_limit_however_much_is_escaped(body):
+    long = Notification(ALARM, f"{body}\npage: here")
+    content = payload("https://discord.com/api/webhooks/1", long)["content"]
+    assert len(content) <= 2000
+    assert content.endswith("page: here\n```")
+    assert content.count("```") == 2
+
+
 def test_a_command_reads_the_text_and_runs_nothing_of_it(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     send(receiver("cat > 'the text'"))

@@ -35,7 +35,8 @@ SEND_TIMEOUT_S = 20.0
 RETRY_PAUSES_S = (2.0, 30.0, 300.0)
 # While this many notifications wait to be sent, further ones are dropped.
 QUEUED_MAX = 20
-# Slack cuts longer messages, and Discord refuses them beyond 2000 characters.
+# Slack cuts longer messages, and Discord refuses them beyond 2000 characters. Discord's limit
+# leaves room for the title, which has only a short fixed text and numbers.
 BODY_CHARS_MAX = 3500
 DISCORD_CHARS_MAX = 1700
 TEAMS_HOSTS = (".logic.azure.com", ".powerplatform.com", ".webhook.office.com")
@@ -135,7 +136,7 @@ def payload(url: str, notification: Notification) -> dict[str, Any]:
     if host.endswith(TEAMS_HOSTS):
         return _adaptive_card(notification)
     if host in DISCORD_HOSTS:
-        block = _as_code(_shortened(notification.body, DISCORD_CHARS_MAX))
+        block = _as_code(notification.body, DISCORD_CHARS_MAX)
         return {"content": f"{notification.first_line}\n{block}", "allowed_mentions": {"parse": []}}
     # Every other URL gets Slack's format. Slack takes <...> for a mention or a link, even in a
     # block of code.
@@ -156,14 +157,17 @@ def _shortened(body: str, chars_max: int) -> str:
     return f"{rest[: chars_max - len(last_line)]} …\n{last_line}"
 
 
-def _as_code(text: str) -> str:
-    """Wrap the text in a Markdown code block.
+def _as_code(text: str, chars_max: int | None = None) -> str:
+    """Wrap the text in a Markdown code block, and shorten it to `chars_max` if that is given.
 
     A ``` in the text would end the block, and @channel would alert people. A zero-width space
     between the backticks, and after the @, prevents both and is invisible.
     """
     text = re.sub(r"`(?=`)", f"`{_ZERO_WIDTH_SPACE}", text)
     text = re.sub(r"(?<!\w)@", f"@{_ZERO_WIDTH_SPACE}", text)
+    # The zero-width spaces count towards a chat's limit, so the text is shortened with them in it.
+    if chars_max is not None:
+        text = _shortened(text, chars_max)
     return f"```\n{text}\n```"
 
 
