@@ -245,6 +245,20 @@ for action in WorkloadAction:
     assert asked == [(action, f"because of {action.value}") for action in WorkloadAction]
 
 
+def test_a_request_reaches_the_agent_from_a_script_that_a_wrapper_has_started(
+    spawn: Spawner,
+) -> None:
+    script = """
+from everstep.monitor import RankMonitorClient, WorkloadAction, WorkloadControlRequest
+request = WorkloadControlRequest(WorkloadAction.ExcludeThisNode, "ECC errors")
+assert RankMonitorClient().send_workload_control_request(request)
+"""
+    wrapper = f"import subprocess, sys; subprocess.check_call([sys.executable, '-c', {script!r}])"
+    with Agent(spawn, limits()) as agent:
+        assert agent.start(0, wrapper).wait() == 0
+        assert agent.expect(ControlRequested, deadline_s=LATE_S).detail == "ECC errors"
+
+
 def test_a_timeout_that_a_script_calculated_holds_at_once(spawn: Spawner) -> None:
     source = f"""{BEGIN}
 from everstep.monitor import RankMonitorClient

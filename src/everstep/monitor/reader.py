@@ -262,8 +262,13 @@ class Monitor:
         return deliveries
 
     def _rank_of(self, pid: object) -> int | None:
+        """Return the rank that the process with this pid speaks for, or None if there is none."""
         for rank, watched in self._ranks.items():
-            if watched.process.pid == pid:
+            # The worker may be a shell script that runs Python as its child. That child then writes
+            # the rank's page. The page has the pid 0 while nobody writes it.
+            _, words = self._pages[rank]
+            script_pid = words[page.W_PID] or watched.process.pid
+            if pid in (watched.process.pid, script_pid):
                 return rank
         return None
 
