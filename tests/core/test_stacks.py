@@ -66,3 +66,9 @@ def test_what_a_data_loaders_worker_does_is_not_what_its_rank_does() -> None:
     stacks = f"{rank}Process 12, a child of it:\n{worker}"
     assert main_thread(stacks) == [(AUTOGRAD, "7", "_engine_run_backward")]
     assert waits_for_others(stacks)
+
+
+def test_a_rank_in_the_monitors_client_waits_for_no_other_rank() -> None:
+    client = "/venv/lib/python3.11/site-packages/everstep/monitor/client.py"
+    heading = "Current thread 0x1 (most recent call first):"
+    assert waits_for_others(f'{heading}\n  File "{client}", line 1 in send_heartbeat') is False

@@ -26,7 +26,6 @@ _WAITS_IN_FILES = (
     "torch/distributed/",
     "torch/nn/parallel/distributed.py",
     "everstep/collectives/",
-    "everstep/monitor/client.py",
 )
 _WAITS_IN_FUNCTIONS = ("_engine_run_backward",)
 # These files only pass a call on.
