@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from everstep.errors import RecoveryFailed, StateMismatch, StepInterrupted
-from everstep.recovery import Snapshot
+from everstep.recovery import Arrival, Snapshot
 from everstep.recovery.http_fetch import Fetch
 from everstep.recovery.manifest import DTYPES
 from tests.recovery.trees import assert_same, raw_tensor
@@ -176,6 +176,34 @@ def test_a_donor_that_stands_still_is_robbed_of_its_work() -> None:
             fetch = fetch_from([quick_url, proxy.url], stall_s=9.0)
             assert_same(fetch.run(), state)
             assert time.monotonic() - began_at < 5.0
+
+
+def test_a_dropped_primary_never_copies_own_bytes_over_a_chunk_that_was_fetched_since() -> None:
+    state, own = state_of(), state_of()
+    # The first chunk begins like the donors', so the joiner seems to have it. Its end differs.
+    own["model"]["w"].view(-1)[CHUNK_BYTES // 4 - 1] = -1
+    has_stalled, is_fetched = threading.Event(), threading.Event()
+
+    class StallsOnce(Arrival):
+        """Holds the first primary's thread up, as a busy machine may, until it is dropped."""
+
+        def own_digest(self, index: int) -> bytes:
+            if not has_stalled.is_set():
+                has_stalled.set()
+                wait_until(lambda: self.report.lost, DEADLINE_S)
+                # This times out if the other donor waits for this thread, as it must.
+                is_fetched.wait(0.5)
+            return super().own_digest(index)
+
+        def verified(self, index: int) -> None:
+            super().verified(index)
+            if index == 0:
+                is_fetched.set()
+
+    with donors(state, state) as offered:
+        fetch = fetch_from([url for _, url in offered], arrival=StallsOnce(own))
+        assert_same(fetch.run(), state)
+    assert len(fetch.report.lost) == 1
 
 
 def test_a_connection_that_breaks_again_and_again_is_resumed() -> None:

@@ -64,6 +64,8 @@ class _Donor:
         self.snapshot_id = ""
         # Whether the fetch has dropped this donor for good.
         self.is_lost = False
+        # Whether the donor's thread has stopped, and so writes to the arrival's memory no more.
+        self.has_stopped = False
         # The number of failures since the last intact chunk or digest.
         self.failures = 0
 
@@ -201,6 +203,7 @@ class Fetch:
             self._end_fetch()
         finally:
             self._disconnect(donor)
+            self._note_stopped(donor)
 
     def _use_connection(self, donor: _Donor) -> None:
         """Use one connection, until the fetch is over or the connection breaks.
@@ -386,7 +389,7 @@ class Fetch:
                 self._make_primary(donor)
             elif not manifest.is_laid_out_as(self._first_manifest):
                 raise RecoveryFailed(f"{donor.url} offers a state with a different layout")
-            elif self._donors[self._plan.primary].is_lost:
+            elif self._donors[self._plan.primary].has_stopped:
                 self._make_primary(donor)
 
     def _make_primary(self, donor: _Donor) -> None:
@@ -429,8 +432,7 @@ class Fetch:
     def _drop_donor(self, donor: _Donor, error: EverstepError | RemoteProtocolError) -> None:
         """Drop the donor for good. End the fetch if none is left, or if the state does not fit."""
         with self._changed:
-            # Once the state is complete, a lost donor does not matter. Replacing the primary then
-            # would only mark all chunks as unverified again.
+            # Once the state is complete, a lost donor does not matter.
             if self._is_over or self._is_complete or donor.is_lost:
                 return
             donor.is_lost = True
@@ -443,7 +445,20 @@ class Fetch:
                 return
             # Log only the error's text, so that no log handler keeps the error's traceback alive.
             log.warning("recovery: %s is no longer used as a donor: %s", donor.url, str(error))
-            successors = [other for other in remaining if other.manifest is not None]
+
+    def _note_stopped(self, donor: _Donor) -> None:
+        """Note that the donor's thread has stopped. If it was the primary, appoint another.
+
+        A dropped primary must not be replaced any earlier. Its thread may be in the middle of a
+        check, and would copy our own bytes over a chunk that the others have fetched meanwhile.
+        """
+        with self._changed:
+            donor.has_stopped = True
+            if self._is_over or self._is_complete:
+                return
+            successors = [
+                other for other in self._donors if other.manifest is not None and not other.is_lost
+            ]
             # If no other donor has sent its manifest yet, the next to do so is the primary.
             if self._plan is not None and self._plan.primary == donor.number and successors:
                 self._make_primary(successors[0])
