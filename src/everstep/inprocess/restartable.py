@@ -78,13 +78,13 @@ class Attempt:
     """One call of a restartable function on this rank.
 
     - `number` counts the attempts from 0.
-    - `rank` and `world_size` are the values of RANK and WORLD_SIZE. A spare has rank -1, and does
-      not call the function.
+    - `rank` and `world_size` are the values of RANK and WORLD_SIZE. A *spare*, a process that
+      `rank_assignment` has left out, has rank -1 and does not call the function.
     - `first_rank` is the rank that this process was started with.
-    - `why` says what ended the last attempt.
+    - `why` says what ended the previous attempt.
     - `error` is what this rank's function has raised. It is set for `finalize` and `health_check`.
-    - `with attempt.atomic():` keeps the function from being ended within the block, so that a file
-      is written whole, for example.
+    - `with attempt.atomic():` puts off any interruption until the block ends, so that a file is
+      written completely, for example.
     """
 
     number: int = 0
@@ -109,30 +109,34 @@ def _nothing(_: Attempt) -> None:
 class restartable:  # noqa: N801  # used like a function
     """`@restartable()` calls the function again on every rank when it fails on one.
 
-    It fails when it raises or hangs, or when a rank is lost. Imports, compiled code and whatever
-    was made before the call stay. Every rank calls the function on the main thread, and without a
-    process group: each attempt makes its own by a plain `init_process_group`. A parameter named
-    `attempt` gets the `Attempt`. When all ranks have returned, each returns its own result.
+    Each call is an *attempt*. It fails if the function raises or hangs, or if a rank is lost. The
+    processes live on, and keep their imports, compiled code and all objects from before the call.
+
+    Call the function on every rank, on the main thread, and before any process group exists. The
+    function makes its own, with a plain `init_process_group`. If it has a parameter named
+    `attempt`, that gets the `Attempt`. Once it has returned on all ranks, each gets its own result.
 
     When no restart is left, the rank that failed raises what its function has raised, and the
-    others raise NotRestarted. KeyboardInterrupt, SystemExit, ConfigError and NotRestarted are no
-    reasons to try again: that rank leaves, and the others go on without it.
+    others raise NotRestarted. A rank whose function raises KeyboardInterrupt, SystemExit,
+    ConfigError or NotRestarted does not try again: it leaves, and the others go on without it.
 
     - `max_restarts`: how many attempts may follow the first. None means any number.
     - `min_ranks`: an attempt waits until at least this many ranks are there.
     - `hang_timeout_s`: how long the function may go without a heartbeat (`everstep.heartbeat()`).
-      If it sends none, this is how long a single call within it may take. None means for ever.
-    - `end_timeout_s`: how long a function that is told to end may clean up, and how long the work
-      after that may take. If either takes longer, the process ends.
+      If the function never sends one, this is how long it may be blocked in one call, such as a
+      collective or a `sleep`. None means no limit.
+    - `end_timeout_s`: how long an interrupted function may take to end. The clean-up after it, with
+      `finalize` and `health_check`, gets as long again. If either takes longer, the process exits.
     - `join_timeout_s`: how long ranks wait for each other.
-    - `rank_assignment`: a function that gets the ranks that are here, by the numbers that they were
-      started with. It returns those that take part, in their new order, and must return the same on
-      every rank. The others are spares.
+    - `rank_assignment`: a function that chooses the ranks of an attempt. It gets the original
+      numbers of the ranks that are present, and returns those that take part, in their new order.
+      The rest are *spares*, and wait. It must return the same on every rank.
 
     These hooks get the `Attempt`:
 
-    - `initialize` runs before each call of the function, and `completion` after the last one.
-    - `abort` runs as soon as the function is to end, mostly on another thread. It must return.
+    - `initialize` runs before each call of the function.
+    - `completion` runs once, when the function has returned on all ranks.
+    - `abort` runs as soon as an attempt has failed, usually on another thread. It must not hang.
     - `finalize` runs after a call that has failed.
     - `health_check` runs after `finalize`. If it raises, this rank leaves.
     """

@@ -8,8 +8,10 @@
 
 The Accelerator believes that it trains alone, in one process. This module adds what several groups
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
-group takes over. Only the main process saves and logs. That is rank 0 of the first of the groups
-that made the last step, so another process takes the role when that group dies.
+group takes over.
+
+The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
+*main* process, which alone saves and logs. If that group dies, the next takes over.
 """
 
 import contextlib
@@ -65,7 +67,7 @@ def prepare(accelerator: Any, **manager: Any) -> Manager:
 class Accelerated:
     """Replaces the methods of an Accelerator that prepare models and optimizers.
 
-    Each replacement gets the `original` method of its name, followed by the arguments of the call.
+    Each replacement gets the `original` method that it replaces, and then the call's arguments.
     Hugging Face's Trainer has an Accelerator too, so huggingface.py also builds on this.
     """
 
@@ -119,7 +121,8 @@ class Accelerated:
             wrapper = DistributedDataParallel(
                 self.manager, model, name=name, ranks="copies", **options
             )
-            # Let a call of the model count as a call of the wrapper, which the script never sees.
+            # Buffers are normally synchronised between the groups when the wrapper is called. This
+            # script calls only the model, so have them synchronised at that call.
             reducer_of(wrapper).is_wrapper_hidden = True
             self._wrappers[model] = wrapper
         return model
@@ -149,8 +152,9 @@ class _ReplicaGroup(Accelerated):
         self._loader: _TrainingLoader | None = None
         # The script's call of `init_trackers`, deferred until this is the main process.
         self._open_trackers: Callable[[], object] | None = None
-        # The base class has set `num_processes` to 1, but accelerate paces the scheduler by it. So
-        # set it to the number of processes that train when all groups are there.
+        # With accelerate, a script makes its schedule as if for one process, and accelerate steps
+        # the scheduler `num_processes` times in each step. So the 1 that the base class has set
+        # would make the schedule too slow. Use the number of processes when all groups are there.
         self._set_num_processes(announced_workers(manager))
         override_methods(
             accelerator,
@@ -175,11 +179,6 @@ class _ReplicaGroup(Accelerated):
         self._project.iteration = state["saves"]
 
     def _set_num_processes(self, count: int) -> None:
-        """Set `num_processes` in accelerate's state.
-
-        A script makes its schedule for one process, and accelerate advances it `count` times in
-        each step.
-        """
         for state in self._states:
             state.num_processes = count
 
@@ -196,6 +195,7 @@ class _ReplicaGroup(Accelerated):
     def prepare_optimizer(
         self, original: Callable[..., Any], optimizer: torch.optim.Optimizer, **kwargs: Any
     ) -> Any:
+        # The main process may change with any committed step.
         optimizer.register_step_post_hook(self.update_main)
         return super().prepare_optimizer(original, optimizer, **kwargs)
 
@@ -204,6 +204,7 @@ class _ReplicaGroup(Accelerated):
         if self._loader is None:
             self._loader = _TrainingLoader(self, self._accelerator, loader)
             return self._loader
+        # accelerate divides a loader among `num_processes`, so set that to 1 for this call.
         processes = self._accelerator.num_processes
         self._set_num_processes(1)
         try:
@@ -254,7 +255,11 @@ class _ReplicaGroup(Accelerated):
             self.update_main()
 
     def end_training(self, original: Callable[[], Any]) -> None:
-        """End the job like the exit from `with manager:`, so that a restarted group ends too."""
+        """Leave the job and report the training as finished, as the end of `with manager:` does.
+
+        A restarted group that counts its own steps would train on after the others have left. With
+        this report, the lighthouse ends that group too.
+        """
         original()
         self.manager.__exit__(None, None, None)
 
@@ -286,7 +291,7 @@ class _TrainingLoader(SharedLoader):
     def __iter__(self) -> Iterator[Any]:
         """Yield this group's batches of the epoch, and tell accelerate which is the last.
 
-        accelerate steps after the last batch, even if it has accumulated fewer than usual.
+        accelerate then steps the optimizer, even if it has accumulated fewer batches than usual.
         """
         if not self._is_in_epoch:
             raise ConfigError(
@@ -297,6 +302,7 @@ class _TrainingLoader(SharedLoader):
         to_device = None
         if accelerator.device_placement:
             to_device = importlib.import_module("accelerate.utils").send_to_device
+        # This makes accelerate read `end_of_dataloader` and `remainder` from this loader.
         accelerator.gradient_state._add_dataloader(self)
         try:
             for batch in self._sampler.batches(self._dataloader):

@@ -5,8 +5,10 @@
 
 The Trainer believes that it trains alone, in one process. This module adds what several groups
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
-group takes over. Only the main process writes checkpoints and logs. That is rank 0 of the first of
-the groups that made the last step, so another process takes the role when that group dies.
+group takes over.
+
+The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
+*main* process, which alone writes checkpoints and logs. If that group dies, the next takes over.
 """
 
 import json
@@ -47,9 +49,8 @@ def prepare(trainer: Any, **manager: Any) -> None:
     Call this before `trainer.train()`. `manager` holds arguments of `es.Manager`. The default
     backend is the one that the trainer's device needs.
 
-    Raises ConfigError for what would not work: several GPUs in one process, FSDP, DeepSpeed and
-    `auto_find_batch_size`. `train()` raises it for a dataset without a length, and for a sampler of
-    your own.
+    Raises ConfigError for several GPUs in one process, FSDP, DeepSpeed and `auto_find_batch_size`.
+    Later, `trainer.train()` raises it for a dataset without a length, or a sampler of your own.
     """
     args = trainer.args
     if args.n_gpu > 1:
@@ -68,13 +69,16 @@ def prepare(trainer: Any, **manager: Any) -> None:
             raise ConfigError(
                 f"everstep.integrations.huggingface does not work with {name}: switch it off"
             )
+    # The constructor puts its own methods into the trainer, which keeps the object alive.
     _ReplicaGroup(trainer, make_manager(args.device, manager))
 
 
 class _ReplicaGroup(Accelerated, Checkpoints):
     """Replaces methods of a Trainer, of its callback handler, and of its Accelerator.
 
-    Each replacement gets the `original` method of its name, followed by the arguments of the call.
+    Each replacement gets the `original` method that it replaces, and then the call's arguments.
+    `Accelerated` has those for the Accelerator. The engine calls the methods of `Checkpoints`, to
+    say which group is the first, and when this group leaves the job.
     """
 
     def __init__(self, trainer: Any, manager: Manager) -> None:
@@ -84,6 +88,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         # The position in the data, from the checkpoint that the job resumes from.
         self._resume_position: dict[str, Any] | None = None
         self._has_opened_loggers = False
+        # The step at which `_save_checkpoint` has last run, whichever group wrote the files.
         self._saved_step = 0
         # The batches that the trainer has been given in its current epoch.
         self._batches_in_epoch = 0
@@ -91,7 +96,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._is_leader = True
         # Whether the trainer's `train()` has returned normally.
         self._is_done = False
-        # Unlike our replacement, this writes without waiting for other groups.
+        # `end` needs the trainer's own method, since our replacement involves the other groups.
         self._original_save_checkpoint = trainer._save_checkpoint
         override_methods(
             trainer,
@@ -137,6 +142,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self._resume_position = state["stateful_callbacks"].get(
                 POSITION_KEY, {"epoch": state["epoch"]}
             )
+            # The checkpoint lacks `batches_committed`, so count one group for each step.
             self.manager.load_state_dict(
                 {"step": state["global_step"], "batches_committed": state["global_step"]}
             )
@@ -163,11 +169,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     ) -> tuple[Any, ...]:
         """Return the trainer's plan for the run, with no limit on the length of an epoch.
 
-        An epoch ends when its samples are used up. How many steps that takes depends on which
-        groups are there.
+        An epoch takes more steps while a group is away, so its length is not known in advance.
+        Instead, `on_step_end` and `get_batch_samples` end the epoch when its samples are used up.
         """
         epochs, _, dataset_size, samples_in_run, batch_size, _, max_steps = original(args, loader)
-        # Multiply by the number of processes that train when all groups are there.
+        # The trainer has counted the samples of a step for one process. Count them for all groups.
         batch_size *= announced_workers(self.manager)
         if args.max_steps > 0:
             epochs = math.ceil(max_steps * batch_size / len(loader.dataset))
@@ -187,7 +193,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     ) -> Any:
         """Make the scheduler for Everstep's optimizer, and not for accelerate's wrapper of it.
 
-        Everstep's optimizer undoes the scheduler's `step()` after an aborted step.
+        The trainer steps the scheduler even after an aborted step. Everstep's optimizer undoes
+        that, but only for the schedulers that were made for it (train/script_schedulers.py).
         """
         return original(num_training_steps, optimizer or self._trainer.optimizer.optimizer)
 
@@ -203,18 +210,21 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             # This group has resumed or joined after the last step, so nothing is left to train.
             self._trainer.control.should_training_stop = True
             return [], None
-        # The trainer steps after every `accumulation`-th batch of an epoch, even amid the batches
-        # that we return. If an epoch goes on after a short step, the next one must fill that up.
+        # The trainer steps after the last batch that we return, and also after every
+        # `accumulation`-th batch of the epoch. Suppose that `accumulation` is 4, and the epoch's
+        # last step has only the batches 9 and 10. If that step aborts, the epoch goes on. Given 4
+        # more batches, the trainer would step after 12 and again after 14. So return only 2.
         count = accumulation - self._batches_in_epoch % accumulation
         batches, token_count = original(self._loader.up_to_end(epoch), count, *args)
         self._batches_in_epoch += len(batches)
         if not batches:
-            # The trainer would ask again without end, since we have told it no length of an epoch.
+            # The trainer believes that the epoch is endless, and would keep asking for batches.
             self._trainer.control.should_epoch_stop = True
         if token_count is not None and self._trainer.args.average_tokens_across_devices:
             token_count = torch.as_tensor(token_count, dtype=torch.float32)
-            # Suppress the warning that a count was reduced before a group failed. An average count
-            # stays valid after such a failure, and users cannot change this code anyway.
+            # If a group dies between this reduction and `backward()`, the engine would warn that
+            # the count still includes that group. That matters for a sum, but this is an average.
+            # The warning also advises a change to the script, and users cannot change this code.
             engine_of(self.manager).advice.may_warn_of_counts = False
             self.manager.allreduce(token_count).wait()
         return batches, token_count
@@ -231,7 +241,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             if isinstance(value, (int, float))
         }
         if self._trainer.is_in_train and numbers:
-            # This is a broadcast: the first group runs the only batch, and all get the result.
+            # `evaluate` serves as a broadcast here. It gives the single dummy batch to the first
+            # group, and returns that group's result in all groups.
             first_values = engine_of(self.manager).evaluate(
                 [None],
                 lambda _: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu"),
@@ -253,7 +264,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self.saved_at = time.monotonic()
 
         write_on_main(self.manager, self._set_trainer_main, write)
-        # The trainer notes the best checkpoint when it saves, and this process has not saved.
+        # `original` also sets `best_model_checkpoint`, but it has run only in the main process.
         if not self.is_main and state.best_global_step:
             state.best_model_checkpoint = str(
                 Path(trainer.args.output_dir, f"checkpoint-{state.best_global_step}")
@@ -269,9 +280,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         step_before_join = state.global_step
         self.manager.start_step()
         if state.global_step != step_before_join:
-            # The other groups have evaluated at their start. All groups must count the same number
-            # of evaluations, so a joiner must not add one.
+            # This group has joined a running job, whose `eval_on_start` is long past. All groups
+            # must call `evaluation_loop` together, so this group must not evaluate now.
             args.eval_on_start = False
+        # The trainer averages its loss and speed from these steps on. It has set them before the
+        # join, when a joiner did not yet know the job's step.
         self._trainer._globalstep_last_logged = state.global_step
         self._trainer._initial_global_step = state.global_step
         is_main = bool(self.manager.is_main)
@@ -285,13 +298,14 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return original(*args)
 
     def on_optimizer_step(self, original: Callable[..., Any], *args: Any) -> Any:
-        # The step is still open here if a GradScaler has skipped the optimizer.
+        # If a GradScaler has skipped `optimizer.step()`, nobody has voted. Abort that step now.
         engine_of(self.manager).skip_open_step()
         return original(*args)
 
     def on_step_end(self, original: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
         """Correct the trainer's progress, since it counts a step even if that step aborted."""
         assert self._loader is not None
+        # The trainer has just added 1 to `global_step`. The job's step has risen only on a commit.
         is_committed = self.manager.current_step() == state.global_step
         state.global_step = self.manager.current_step()
         state.epoch = self._loader.epoch
@@ -299,6 +313,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state.max_steps = self._max_steps()
         # Heartbeats carry this to the lighthouse, which displays at which step the job will end.
         engine_of(self.manager).presence.last_step = state.max_steps
+        # `step_committed` may have changed `is_main`. If so, tell the trainer.
         if self.is_main != state.is_world_process_zero:
             self._set_trainer_main(self.is_main)
         control = original(args, state, control)
@@ -330,7 +345,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def _max_steps(self) -> int:
         """Return the step after which the training ends.
 
-        If the script gives epochs, this is an estimate: the training ends with their last sample.
+        With `num_train_epochs` the training ends when the samples are used up. The result is then
+        an estimate for the groups that train now, and `on_step_end` renews it after every step.
         """
         assert self._loader is not None
         args = self._trainer.args
@@ -356,6 +372,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         event_arguments = trainer.args, trainer.state, trainer.control
         for callback in trainer.callback_handler.callbacks:
             if type(callback).on_train_begin.__module__.startswith("transformers."):
+                # Callbacks such as W&B's run their setup only once. That run opened nothing, since
+                # this was not the main process then. So have them run it again.
                 if hasattr(callback, "_initialized"):
                     callback._initialized = False
                 callback.on_train_begin(
@@ -407,7 +425,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
 
-        The trainer itself would write nothing then. `state` is None if other groups go on.
+        The trainer itself would write nothing then. `state` is None if other groups continue the
+        job, or this group's state is incomplete.
         """
         if state is None:
             return
@@ -416,7 +435,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             and self._trainer.state.global_step > self._saved_step
         )
         if self.is_main and is_wanted and not self._is_done:
-            # As a side effect, `state()` rewinds the scheduler to the last committed step.
+            # This is called for its side effect: if the last step has aborted, it undoes the
+            # `scheduler.step()` that followed.
             state()
             self._original_save_checkpoint(self._trainer.model, None)
 

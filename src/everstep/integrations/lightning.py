@@ -6,8 +6,9 @@ The Trainer believes that it trains alone, on one device. When a group joins the
 progress of the other groups is loaded into its Trainer's loops. To the Trainer that looks like a
 run that resumes from a checkpoint in the middle of an epoch.
 
-Only the *first* group writes checkpoints and logs. That is the lowest-ranked of the groups that
-made the last step. Lightning sees that group's rank 0 as its global rank 0.
+The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
+*main* process, which alone writes checkpoints and logs. Lightning sees it as global rank 0. If that
+group dies, the next takes over.
 """
 
 import contextlib
@@ -64,13 +65,13 @@ _Callback: Any = import_lightning("callbacks").Callback
 
 
 class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc]  # untyped base
-    """Makes this process a rank of a replica group. Only `fit` joins the job, once per process.
+    """Makes this process a rank of a replica group. Only `fit` joins the job, and only once.
 
     `manager` holds arguments of `es.Manager`. `seed` shuffles the training data, and must be the
     same in every group.
 
     `fit` raises ConfigError for several devices in one process, for several training loaders, and
-    for a loader whose order Everstep does not know.
+    for a training loader with a sampler of your own or a dataset without a length.
     """
 
     optimizers: list[torch.optim.Optimizer]
@@ -89,7 +90,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._has_joined = False
         # Whether this process is rank 0 of its replica group.
         self._is_leader = True
-        self._sigterm_handler: Any = None  # Everstep's handler
+        # The SIGTERM handler from before Lightning installs its own. Usually it is the Manager's.
+        self._sigterm_handler: Any = None
+        # The exception that has ended `fit`. `teardown` passes it on to the Manager.
         self._error: BaseException | None = None
 
     @property
@@ -99,20 +102,18 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         device_index = local_rank()
         if device_index < len(devices):
             return devices[device_index]
+        # With `Trainer(devices=1)` and 8 processes on a node, each must still get its own GPU.
         if devices[0].type == "cuda" and device_index < torch.cuda.device_count():
             return torch.device("cuda", device_index)
         return devices[0]
 
     @property
     def is_global_zero(self) -> bool:
-        """Whether this process writes and logs for the whole job.
-
-        That is rank 0 of the first of the groups that made the last step.
-        """
+        """Whether this is the main process, which writes and logs for the whole job."""
         return bool(self.global_rank == 0)
 
     def _set_main(self, is_main: bool) -> None:
-        """Tell Lightning whether this process writes and logs: it is global rank 0, or else 1.
+        """Set Lightning's global rank: 0 in the main process, and 1 in every other process.
 
         A process that loses this role flushes its loggers. One that gains it continues the logs.
         """
@@ -126,6 +127,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         if has_changed and is_main:
             for logger in self._trainer.loggers:
                 is_csv = isinstance(logger, import_lightning("loggers").CSVLogger)
+                # Lightning's own writer would begin by deleting the former main process's file.
                 if is_csv and logger._experiment is None:
                     logger._experiment = _SharedCsv(logger.log_dir)
             import_lightning("loggers.utilities")._log_hyperparams(self._trainer)
@@ -219,12 +221,15 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             self._loader.restore_position(loader_states[0] if has_position else {"epoch": epochs})
             self._checkpoint = {}
         if callable(self._sigterm_handler):
-            # Put Everstep's handler back. Lightning's would end each group after a different step.
+            # Lightning has installed its own handler since `setup`. That one would end each group
+            # after a different step, so put the Manager's back.
             signal.signal(signal.SIGTERM, self._sigterm_handler)
+        # This joins the job. If other groups train already, it also calls `_load_progress`.
         self._manager.start_step()
         self._has_joined = True
         self._set_main(bool(self._manager.is_main))
         if self.is_global_zero and self._trainer.progress_bar_callback is not None:
+            # Lightning has disabled the bar during its setup, when no process was global rank 0.
             self._trainer.progress_bar_callback.enable()
         return self._loader
 
@@ -240,7 +245,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # Synchronise the module's buffers between the groups, as DDP does before a forward pass.
         with self._no_sync_if_accumulating():
             reducer_of(self._module).before_wrapper_is_called()
-        # `last_step` is for display, and 0 if unknown. `max_steps` is -1 if epochs limit the run.
+        # The lighthouse displays `last_step` as the step at which the job will end. 0 means that
+        # it is unknown: `max_steps` is -1 if only a number of epochs limits the run.
         engine_of(self._manager).presence.last_step = max(0, self._trainer.max_steps)
         output = super().training_step(*args, **kwargs)
         loss = output.get("loss") if isinstance(output, Mapping) else output
@@ -272,7 +278,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         """Step, and correct the Trainer's counters, since it counts aborted steps too."""
         assert self._manager is not None
         result = super().optimizer_step(*args, **kwargs)
-        # The step is still open here if a GradScaler has skipped the optimizer.
+        # If a GradScaler has skipped `optimizer.step()`, nobody has voted. Abort that step now.
         engine_of(self._manager).skip_open_step()
         step = self._manager.current_step()
         loop = self._trainer.fit_loop.epoch_loop
@@ -283,11 +289,12 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         else:
             step_counter = loop.manual_optimization.optim_step_progress
         step_counter.total.ready = step
-        # The Trainer adds one to `completed` after this call.
+        # `completed` is the Trainer's `global_step`. The Trainer adds one to it after this call.
         step_counter.total.completed = step - 1
         if loop.batch_progress.current.ready % self._trainer.accumulate_grad_batches:
-            # This step ended the epoch with fewer batches than `accumulate_grad_batches`. If a
-            # group died during the step, more batches follow. They must not add to its gradients.
+            # This step had fewer batches than `accumulate_grad_batches`, since the epoch was at its
+            # end. But if a group has died in the step, the epoch goes on. Lightning would then take
+            # the next batch for the middle of an accumulation, and add to the old gradients.
             self.lightning_module.zero_grad()
         self._update_epoch_length()
         return result
@@ -302,6 +309,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         trainer = self._trainer
         loop = self._trainer.fit_loop
         progress = loop.epoch_loop.batch_progress
+        # `progress.current.ready` counts the batches of this epoch so far, including this one.
         if _is_whole_epoch(trainer.limit_train_batches):
             loop.max_batches = progress.current.ready + self._loader.batches_left
             if _is_whole_epoch(trainer.val_check_interval):
@@ -325,14 +333,16 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         if not self._has_joined:
             return decision
         assert self._manager is not None
-        # This is a broadcast: the first group runs the only batch, and all get the result.
+        # `evaluate` serves as a broadcast here. It gives the single dummy batch to the first group,
+        # and returns that group's result in all groups.
         engine = engine_of(self._manager)
         return bool(engine.evaluate([None], lambda _: float(decision), runs_modules=False))
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the first group's value for a bool, and this group's own for anything else.
 
-        Lightning also broadcasts paths. A joiner gets those with the Trainer's progress instead.
+        The other values that Lightning broadcasts are paths, such as the checkpoint folder. A
+        joiner gets those from `_progress` instead.
         """
         if isinstance(obj, bool):
             return self.reduce_boolean_decision(obj)
@@ -362,6 +372,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     def _load_progress(self, state: dict[str, Any]) -> None:
         trainer = self._trainer
+        # Loading the loops' state makes Lightning act as after a resume. That is wrong at the start
+        # of a job, where the groups take over the first group's state before any batch.
         has_begun_training = any(state["loops"]["epoch_loop.batch_progress"]["total"].values())
         if has_begun_training:
             trainer.fit_loop.load_state_dict(state["loops"])
@@ -389,7 +401,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
 
-        Lightning itself would write nothing then.
+        Lightning itself would write nothing then. This runs within `teardown`, so `save_checkpoint`
+        no longer involves the other groups, and writes only in the main process.
         """
         callback = self._trainer.checkpoint_callback
         # `state` is None if other groups continue the job, or this group's state is incomplete.
@@ -399,7 +412,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             and callback is not None
             and callback.save_last
         ):
-            # As a side effect, `state()` rewinds the schedulers to the last committed step.
+            # This is called for its side effect: if the last step has aborted, it undoes the
+            # `scheduler.step()` that followed.
             state()
             self._trainer.save_checkpoint(
                 os.path.join(callback.dirpath, f"{callback.CHECKPOINT_NAME_LAST}.ckpt")
@@ -441,12 +455,13 @@ class _SharedCsv(_ExperimentWriter):  # type: ignore[misc]  # untyped base
 class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
     """Finds hangs in `fit`. Write `Trainer(callbacks=[FaultToleranceCallback()])`.
 
-    It opens these sections: `setup` until the first batch, `step` around each batch, `validation`
-    around each validation, and `checkpoint` around each save. With `calculate_timeouts`, what was
-    learned about their durations is saved with the checkpoints, and restored from them.
+    It divides `fit` into *sections*, and the agent learns how long each may take: `setup` until the
+    first batch, `step` around each batch, `validation` around each validation, and `checkpoint`
+    around each save. With `calculate_timeouts`, checkpoints keep what was learned.
 
-    The other arguments of NVIDIA's callbacks are accepted and ignored. In particular, no file marks
-    that `fit` has ended: exit codes tell a launcher whether to start the job again.
+    It can replace the callbacks of NVIDIA's resiliency extension, whose other arguments it accepts
+    and ignores. Unlike them, it writes no file to mark that `fit` has ended: exit codes tell a
+    launcher whether to start the job again.
     """
 
     def __init__(

@@ -1,9 +1,10 @@
 """What the integrations of Hugging Face, accelerate and Lightning have in common.
 
 Each of these trainers believes that it trains alone. So it needs a loader that yields only this
-replica group's batches, and a way to let one group write checkpoints for all. The writer is the
-*first* group: the lowest-ranked of the groups that made the last step. If that group dies, the next
-one becomes the first.
+replica group's batches, and a way to let one group write checkpoints for all.
+
+The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
+*main* process, which saves and logs. If the first group dies, the next one takes its place.
 """
 
 import functools
@@ -47,8 +48,9 @@ def override_methods(owner: Any, *methods: Callable[..., Any]) -> None:
 def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
     """Return the Manager of a trainer on this device. `arguments` come from the script.
 
-    Each rank of a trainer holds a full copy of the model. So if the ranks were started as one
-    torch.distributed world, the agent restarts them as replica groups, and this never returns.
+    By default the agent starts all workers as one torch.distributed world, since the model might be
+    sharded over them. Under these trainers each holds the whole model. So this asks the agent to
+    restart such workers as replica groups, and in that case it never returns.
     """
     script_chooses_lighthouse_or_group = any(
         arguments.get(name) is not None for name in PLACE_ARGUMENTS
@@ -67,10 +69,13 @@ def announced_workers(manager: Manager) -> int:
 def write_on_main(
     manager: Manager, set_main: Callable[[bool], object], write: Callable[[], object]
 ) -> None:
-    """Call `write` in the first replica group, and make every group wait until it has returned.
+    """Call `write` in the main process, while the other groups wait. All groups call this together.
 
-    All groups call this together. If the first group dies meanwhile, the next one writes. As the
-    writer may change, `set_main` is told only just before `write` whether it is this process.
+    The others stop waiting after SHARE_TIMEOUT_S (engine/evaluation.py). If the first group dies
+    meanwhile, the next one writes, and the rest do not wait for that second try.
+
+    The trainers write only in the process that they take for the main one, and that may have just
+    changed. So `set_main(True)` tells the trainer right before `write`.
     """
 
     def write_if_main(_: object) -> float:
@@ -81,15 +86,17 @@ def write_on_main(
                 write()
         return 0.0
 
-    # `evaluate` with one dummy batch has the needed behaviour: the first living group runs the
-    # function, and all others wait for its result.
+    # `evaluate` divides batches among the groups. A single dummy batch goes to the first group, and
+    # the others wait for its result. If none comes, each of them runs `write_if_main` itself, which
+    # is why that function checks who is main.
     engine_of(manager).evaluate([None], write_if_main, runs_modules=False)
 
 
 class SharedLoader:
     """Replaces a trainer's DataLoader, and yields only this replica group's batches.
 
-    Each loop over it covers what is left of the current epoch.
+    It is *shared* in that the groups divide the samples of one dataset among themselves. Each loop
+    over it is one epoch.
     """
 
     def __init__(self, manager: Manager, loader: Any, *, seed: int) -> None:
@@ -116,7 +123,11 @@ class SharedLoader:
         self._dataloader = like(loader, self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield the rest of the current epoch, or the next epoch if nothing is left of it."""
+        """Yield this group's batches of one epoch. An epoch with no batch left is passed over.
+
+        The first loop begins where the job is, which may be in the middle of an epoch. Each later
+        loop begins the next epoch.
+        """
         for _ in self._epochs:
             is_empty = True
             for batch in self._sampler.batches(self._dataloader):
@@ -126,10 +137,11 @@ class SharedLoader:
                 return
 
     def up_to_end(self, epoch: Iterator[Any]) -> Iterator[Any]:
-        """Yield from an iterator over this loader, but never ask it for more than the epoch has.
+        """Yield from `epoch`, an iterator over this loader, and stop before it would be exhausted.
 
-        An iterator that has ended once yields nothing more. But the epoch goes on if its last step
-        aborts, or commits without the samples of a group that has died.
+        Suppose that a trainer wants 4 batches for a step, and the epoch has only 2 left. Asking for
+        a third would end the iterator for good. But that step may abort, or commit without the
+        samples of a group that has died. The epoch then has more batches, and needs its iterator.
         """
         for batch in epoch:
             yield batch
@@ -143,7 +155,8 @@ class SharedLoader:
     def position(self) -> dict[str, Any]:
         """Return the job's position in the data, for a checkpoint.
 
-        The list of contributing groups is left empty, since other groups may train after a resume.
+        The sampler's "contributors" are the groups that made the last step. That list is left
+        empty, since the job may resume with other groups.
         """
         return self._sampler.state_dict() | {"contributors": []}
 
@@ -151,9 +164,10 @@ class SharedLoader:
     state_dict = position
 
     def load_state_dict(self, _: object) -> None:
-        """Do nothing. `restore_position` is called instead, before this group joins the job.
+        """Ignore the checkpoint's position, which Lightning passes after this group has joined.
 
-        Lightning calls this after the join, when the job may be further than the checkpoint.
+        By then the group may have taken over a newer position from the others, and must keep it. So
+        the integrations load a checkpoint's position before the join, with `restore_position`.
         """
 
     def restore_position(self, position: dict[str, Any]) -> None:
@@ -162,6 +176,7 @@ class SharedLoader:
         For a checkpoint that was written without Everstep, `position` is just `{"epoch": n}`.
         """
         if not is_position(position):
+            # The cursor counts samples over all epochs: epoch 2.5 of 1000 samples is cursor 2500.
             cursor = round(position["epoch"] * len(self.dataset))
             position = {"seed": self._seed, "cursor": cursor, "holes": [], "contributors": []}
         self._sampler.load_state_dict(position)
@@ -175,7 +190,7 @@ class SharedLoader:
         return float(used_samples / len(self.dataset))
 
     def samples_left(self, epochs: float) -> int:
-        """Return how many samples lie between the first unused one and the end of `epochs`."""
+        """Return the number of samples from the first unused one to the end of `epochs` epochs."""
         position = self.position()
         first_unused = int(min([position["cursor"], *position["holes"]]))
         return max(0, math.ceil(epochs * len(self.dataset)) - first_unused)
@@ -195,5 +210,5 @@ class SharedLoader:
 
 
 def is_position(state: dict[str, Any]) -> bool:
-    """Return whether this state comes from `SharedLoader.position`, of any release."""
+    """Return whether `SharedLoader.position` has made this state, in this or an earlier release."""
     return formats.KEY in state or "cursor" in state

@@ -67,20 +67,20 @@ log = logging.getLogger("everstep")
 
 
 class Checkpointer(Checkpoints):
-    """Saves the job every so often, and goes on from the newest checkpoint when it starts again.
+    """Saves checkpoints periodically, and resumes from the newest one when the job starts again.
 
         es.Checkpointer(manager, "checkpoints", every_minutes=10, keep=3)
 
-    That is all: make it before the first step, on every rank. A checkpoint is everything that is
-    registered with the manager (model, optimizer, schedulers, sampler, the script's own objects) as
-    it was between two steps. One replica group copies it, and writes the copy while it trains on.
-    The last one is written when the job ends, or is told to leave (SIGTERM).
+    Make it before the first step, on every rank. No other call is needed. A checkpoint holds all
+    that is registered with the manager: model, optimizer, schedulers, sampler and the script's own
+    objects. One replica group copies that state between two steps, and writes the copy while it
+    trains on. A last checkpoint is written when the job ends, or is stopped by SIGTERM.
 
     `folder` is a path, or a URL that fsspec knows (`s3://...`). All groups need the same one.
     `every_steps` and `every_minutes` may both be given; the default is every 10 minutes. The
-    newest `keep` checkpoints are kept. A save that makes no progress for `timeout_s` is given up;
-    by default that is a minute, plus a second for each 10 MB. A call to the storage that fails is
-    tried up to eight times within `retry_s`.
+    newest `keep` checkpoints are kept. A save that makes no progress for `timeout_s` is given up.
+    The default timeout is a minute, plus a second for each 10 MB of state. A call to the storage
+    that fails is tried up to eight times within `retry_s`.
 
     Raises ConfigError if the folder cannot be written at the start. A later error is logged, and
     training goes on. If the last checkpoint fails, the script runs to its end, and `failure` says
@@ -139,8 +139,8 @@ class Checkpointer(Checkpoints):
     def failure(self) -> str | None:
         """Why this process could not write the job's last checkpoint, or None.
 
-        Read it after the `with` block. `everstep run` exits with 1 in that case. A script that is
-        started in another way does so if it ends with `sys.exit(checkpointer.failure)`.
+        Read it after the `with` block. After such a failure `everstep run` exits with 1. To get the
+        same under another launcher, end the script with `sys.exit(checkpointer.failure)`.
         """
         return self._failure
 

@@ -38,23 +38,25 @@ log = logging.getLogger("everstep")
 
 
 class DistributedDataParallel(torch.nn.Module):
-    """Wraps a module. When `backward()` returns, its gradients are the job's average, and final.
+    """Wraps a module, so that `backward()` averages its gradients over the replica groups.
 
-    Gradients are reduced in buckets while the backward pass still runs. A parameter that no member
-    has used keeps `.grad = None`. A forward pass begins with the first group's buffers, such as
+    Gradients are reduced in buckets while the backward pass runs, and are final when it returns.
+    Sparse gradients are reduced as dense ones. A parameter that no group has used keeps
+    `.grad = None`. Before a forward pass, all groups get the first group's buffers, such as
     BatchNorm's statistics. The module's state is registered with the manager as `name`, so that
     joiners take it over. The script may call the inner module, too, on the same thread.
 
-    In a replica group of several ranks, `ranks="copies"` says that each holds the whole module: all
-    begin with the weights of rank 0, and are averaged as one model. `ranks="parts"` says that they
-    hold stages or shards: rank r is averaged with rank r of the other groups alone.
-    `everstep help copies` says what is assumed without the argument.
+    `ranks` matters in a replica group of several ranks. "copies" says that each rank holds the
+    whole module: all begin with the weights of rank 0, and gradients are averaged over all ranks.
+    "parts" says that they hold stages or shards: rank r averages only with rank r of the other
+    groups. `everstep help copies` says what is assumed without the argument.
 
-    Sparse gradients are reduced as dense ones. A copy, or what comes out of a pickle, is an
-    `Unmanaged` module. Of the `options` of torch's class, `broadcast_buffers`,
-    `forward_sync_buffers`, `init_sync` and `device_ids` mean what they mean there. Those that only
-    tune it, such as `find_unused_parameters`, are accepted and not needed. The others raise
-    ConfigError, and so does a module with nothing to train.
+    `options` are those of torch's class. `broadcast_buffers`, `forward_sync_buffers`, `init_sync`
+    and `device_ids` work as they do there. Options that only tune torch's class, such as
+    `find_unused_parameters`, are ignored. Any other option raises ConfigError, and so does a module
+    with nothing to train.
+
+    Copying or pickling the wrapper gives an `Unmanaged` module, which takes no part in the job.
     """
 
     def __init__(

@@ -35,7 +35,7 @@ def nesterov(parameters: Parameters) -> torch.optim.Optimizer:
 
 
 class DiLoCo:
-    """Each group trains alone, and every `sync_every` steps the groups agree on weights.
+    """Lets each group train alone, and combines the groups' weights every `sync_every` steps.
 
     Call its `step()` in place of the optimizer's:
 
@@ -45,12 +45,15 @@ class DiLoCo:
             loss_of(net(x), y).backward()
             diloco.step()
 
-    - `outer_optimizer` makes the optimizer that moves the agreed weights. Its gradient is the
-      agreed weights minus each group's own, averaged over the groups.
+    Besides its own weights, each group keeps the *agreed* weights, which are equal in all groups.
+    An average updates the agreed weights, and every group then continues from them.
+
+    - `outer_optimizer`: a function that gets the agreed weights, and returns their optimizer. Their
+      gradient is the agreed weights minus a group's own, averaged over the groups.
     - `fragments`: the number of parts that the model is split into, or a list of modules that are
       the parts. They are averaged in turn, one every `sync_every / fragments` steps.
-    - `delay`: the number of steps that are made while a part is being averaged. The group then goes
-      on with `alpha` * its own weights + (1 - `alpha`) * the agreed ones.
+    - `delay`: how many steps a group trains on while a part is averaged in the background.
+    - `alpha`: after an average, a group continues from `alpha * own + (1 - alpha) * agreed`.
     - `ranks`: as for DistributedDataParallel. Ranks that hold copies average their gradients within
       the group in `step()`.
 
@@ -134,8 +137,8 @@ class DiLoCo:
     def step(self) -> StepResult | None:
         """Step the optimizer. Return the result of the average if one was due, and otherwise None.
 
-        An average that does not commit changes nothing. The group goes on from its own weights, and
-        the next average includes them.
+        An average that does not commit changes nothing. The group goes on from its own weights, so
+        its progress goes into the next average.
         """
         self.begin_step()
         self._optimizer.step()
@@ -209,7 +212,7 @@ class DiLoCo:
 
 
 class LocalSGD(DiLoCo):
-    """DiLoCo whose groups take over the average of their weights every `sync_every` steps."""
+    """Like DiLoCo, but every `sync_every` steps all groups take the plain mean of their weights."""
 
     def __init__(
         self,

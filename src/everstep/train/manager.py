@@ -62,7 +62,7 @@ class Manager(FormerMethods):
     - `replica_groups` (NUM_REPLICA_GROUPS): how many groups the first step waits for.
     - `group_rank` (RANK), `group_size` (WORLD_SIZE): this process among the ranks of its group.
       All ranks make the same steps.
-    - `min_replicas`: with fewer replica groups no step commits. The job waits, and says so.
+    - `min_replicas`: the fewest groups that may train. With fewer, the job waits and logs why.
     - `init_sync`: before step 1, all groups take over the initial weights of the first group.
     - `backend`: "gloo" reduces tensors on the CPU. "nccl" also reduces those on this process's
       current GPU.
@@ -73,17 +73,17 @@ class Manager(FormerMethods):
     - `proactive_recovery` (EVERSTEP_PROACTIVE_RECOVERY): if True, the default, this group's
       reductions are aborted as soon as the lighthouse reports a peer's failure. If False, they run
       until they fail by themselves or reach `collective_timeout_s`.
-    - `recovery_transport`: how live state reaches a group that joins: "http", "process_group", or
-      an object of your own. All groups need the same.
-    - `join` (EVERSTEP_JOIN): how a group joins a job that trains. With "run_along", the default, it
+    - `recovery_transport`: how the job's state is sent to a group that joins: "http",
+      "process_group", or an object of your own. All groups need the same.
+    - `join` (EVERSTEP_JOIN): how a group joins a running job. With "run_along", the default, it
       follows the steps, and takes the state over while the others train. With "wait" the others
       pause until it has the state.
-    - `compare_within`: the number of steps within which every byte of the weights is compared
-      between the groups. 0 compares nothing.
-    - `on_difference`: what happens when the groups' weights differ, with no majority. "stop" raises
-      ReplicasDiffer in all groups. "level" logs it, and all take over the first group's weights.
-    - `drain_on_sigterm`: SIGTERM asks to leave at a step boundary, as `drain()` does, and a second
-      one ends the process. This needs the main thread, and a script without a handler of its own.
+    - `compare_within`: the groups compare a part of their weights in each step, and cover all of
+      them within this many steps. 0 turns the comparison off.
+    - `on_difference`: what happens if the weights differ, and no majority of groups agrees. "stop"
+      raises ReplicasDiffer in all groups. "level" logs it, and all take the first group's weights.
+    - `drain_on_sigterm`: SIGTERM calls `drain()`, and a second SIGTERM ends the process. It works
+      only if the Manager starts on the main thread, and the script has no handler of its own.
     - `drain_grace_s`: how long a group that is asked to leave waits for a step boundary, and for
       another group to take over state that only it holds.
 
@@ -172,9 +172,9 @@ class Manager(FormerMethods):
         self._engine.end(None)
 
     def leave_with_script(self) -> None:
-        """Leave the job when the script exits, even by an error. It replaces the `with` block.
+        """Leave the job when the script exits. Use this after `start()`, in place of `with`.
 
-        The other groups train on in either case, as after `shutdown()`.
+        The other groups train on, as after `shutdown()`, even if the script exits with an error.
         """
         # Python sets `sys.last_value` only if an uncaught exception has ended the script.
         atexit.register(lambda: self._engine.end(getattr(sys, "last_value", None)))
@@ -182,8 +182,8 @@ class Manager(FormerMethods):
     def drain(self) -> None:
         """Ask to leave the job at a step boundary. Any thread may call this.
 
-        No step fails. The first step after the boundary raises GroupDrained, a SystemExit(0). A
-        group that alone holds the state stays until a group that waits to join has taken it over.
+        No step fails. Once this group has left, its next step raises GroupDrained, a SystemExit(0).
+        If only this group holds the state and another waits to join, it first hands the state over.
         """
         self._engine.drain()
 
@@ -210,21 +210,20 @@ class Manager(FormerMethods):
     def start_step(self) -> None:
         """Begin a step: join the job, take over its state and wait for other groups, as needed.
 
-        The sampler, `zero_grad()` and the forward pass do this, too. Within a step it returns at
-        once. If the script calls it at the top of its loop, groups that join again enter the
-        training at that call.
+        The sampler, `zero_grad()` and the forward pass do this, too. If a step has begun already,
+        it returns at once. Called at the top of the loop, it marks where joining groups enter.
         """
         self._engine.start_step()
 
     def allreduce(self, tensor: torch.Tensor, op: str = "avg") -> AllReduce:
         """Reduce a tensor of the script's own over the replica groups, in place, within the step.
 
-        `op` is "avg", "sum", "min" or "max". The tensor gets the result in the returned handle's
-        `wait()`, or else when the groups vote on the step. The result is final, and the same in
-        every group, whatever fails.
+        `op` is "avg", "sum", "min" or "max". The tensor holds the result after `wait()` on the
+        returned handle, or at the latest after the vote on the step. The result is final, and the
+        same in every group, whatever fails.
 
-        Where the ranks of a group hold copies of the model, all ranks of all groups take part.
-        Else each rank reduces with the same rank of the other groups.
+        If the ranks of a group hold copies of the model, all ranks of all groups take part. If they
+        hold parts, rank r reduces only with rank r of the other groups.
         """
         # `copies` is set if every rank of this group holds a copy of every module, and else None.
         copies = self._engine.holdings.copies_of_all()
@@ -238,19 +237,19 @@ class Manager(FormerMethods):
         return self._process_group
 
     def report_error(self, error: Exception) -> None:
-        """Vote no on the step at hand, which aborts it in every group. Any thread may call this."""
+        """Vote no on the current step, which aborts it in every group. Any thread may call this."""
         self._engine.report_error(error)
 
     def errored(self) -> Exception | None:
-        """Return the first error that `report_error` was given in the step at hand, or None."""
+        """Return the first error that `report_error` was given in the current step, or None."""
         return self._engine.step_so_far.error
 
     def should_commit(self) -> bool:
-        """Vote on the step, in a loop without `es.Optimizer`. Step only if this returns True."""
+        """Vote on the step, in a loop without `es.Optimizer`. Update the weights only on True."""
         return self._engine.decide().committed
 
     def evaluate(self, batches: Iterable[Any], measure: Callable[[Any], Any]) -> torch.Tensor:
-        """Return the sum of `measure(batch)` over all batches, as float64. The groups share them.
+        """Divide the batches among the groups, and return the float64 sum of `measure(batch)`.
 
             loss, correct = manager.evaluate(validation_loader, measure) / len(validation_set)
 
@@ -258,19 +257,19 @@ class Manager(FormerMethods):
         returns a number, or a tensor of always the same shape, such as the batch's summed loss and
         its number of correct answers.
 
-        Every rank calls this between two steps, after the same one, and all get the same bits. If a
-        group dies meanwhile, the others evaluate its share as well. Within a group, ranks that hold
-        copies of the model split the group's share among themselves. Ranks that hold parts of the
-        model all evaluate the same batches.
+        All ranks must call this between the same two steps, and all get exactly the same result. If
+        a group dies meanwhile, the others evaluate its share as well. Within a group, ranks that
+        hold copies of the model split the group's share among themselves. Ranks that hold parts of
+        the model all evaluate the same batches.
         """
         return self._engine.evaluate(batches, measure)
 
     def section(self, name: str) -> AbstractContextManager[None]:
-        """Return a block in which this group may keep the others waiting, such as to write a file.
+        """Return a `with` block for slow work, in which this group may keep the others waiting.
 
-        Outside of such a block, a group that all others wait for is evicted after a timeout that is
-        learned from the job's steps. Under `everstep run` the block has a learned timeout, too,
-        which is at least 300 s.
+        Use it to write a file, for example. Outside of such a block, a group that keeps all others
+        waiting is evicted after a timeout, which is learned from the job's steps. Under
+        `everstep run` the block has a learned timeout of its own, of at least 300 s.
         """
         return self._engine.section(name)
 
@@ -280,8 +279,8 @@ class Manager(FormerMethods):
         """Make this object's `state_dict()` a part of what joiners take over and checkpoints hold.
 
         Every group registers the same names. The parameters of a module or an optimizer are
-        compared between the groups from then on. While the job runs, a new object replaces the one
-        that had its name.
+        compared between the groups from then on. Once training has begun, registering a name again
+        replaces the earlier object.
         """
         if isinstance(stateful, DataLoader | IterableDataset):
             raise ConfigError(
@@ -354,12 +353,12 @@ class Manager(FormerMethods):
         """True on one rank of the whole job: the one that logs, shows progress and saves.
 
         Before the first step that is rank 0 of group 0. From then on it is rank 0 of the first
-        group that trains, so another rank takes over when that group dies. A group that returns
-        comes last. Reading it never joins or waits, and it may be stored: `is_main =
-        manager.is_main` follows a failover, too.
+        group that trains. If that group dies, the next one takes the role, and keeps it when the
+        dead group comes back.
 
-        It changes only where a step begins or ends, and where `evaluate` returns. It keeps its last
-        value after the job's end.
+        The value is a live object, not a bool: after `is_main = manager.is_main`, the variable
+        follows such changes too. It changes only when a step begins or ends, or `evaluate` returns,
+        and keeps its last value after the job's end. Reading it never joins the job or waits.
         """
         return IsMain(self._engine.is_main)
 
@@ -371,9 +370,9 @@ class Manager(FormerMethods):
     def current_step(self) -> int:
         """Return how many steps the job has committed, as far as this group knows.
 
-        If the script has made an optimizer, this joins the job, so a group that comes back learns
-        the step of the others. If this call is in the condition of the training loop, such a group
-        enters the training here.
+        Once the script has made an `es.Optimizer`, this call joins the job, so a restarted group
+        gets the step of the others. In the condition of the training loop, as in
+        `while manager.current_step() < n:`, it also marks where joining groups enter.
         """
         return self._engine.current_step_as_entrance()
 
@@ -403,11 +402,12 @@ class Manager(FormerMethods):
         return self.participating_rank() is not None
 
     def metrics(self, *, loss: float | torch.Tensor | None = None) -> dict[str, float]:
-        """Return how the job does, such as for `wandb.log(manager.metrics(loss=loss))`.
+        """Return the job's metrics, such as for `wandb.log(manager.metrics(loss=loss))`.
 
-        The numbers are the groups that train, the steps a second over the last 50 steps, the
-        goodput over all restarts of the job, and this process's seconds in each activity.
-        `loss` is returned with them, and the job's web page and `everstep top` show it.
+        They are the number of groups that train, the steps per second over the last 50 steps, this
+        process's seconds in each activity, and the goodput. That is the share of time, over all
+        restarts, that went into steps which the job kept. `loss` is returned with them, and the
+        job's web page and `everstep top` show it.
         """
         engine = self._engine
         replica = engine.presence.replica

@@ -39,19 +39,20 @@ def _forwarded(name: str) -> Any:
 
 
 class Optimizer(torch.optim.Optimizer):
-    """Wraps a torch optimizer. `step()` votes first, and returns a StepResult.
+    """Wraps a torch optimizer, so that `step()` updates the weights in all groups or in none.
 
-    Clip and unscale between `backward()` and `step()`, as ever. The optimizer may also step copies
-    of the weights whose gradients the script sets, such as float32 copies of bfloat16 weights.
+    `step()` returns a StepResult, which says whether the step has committed. Clip and unscale
+    between `backward()` and `step()`, as usual. The optimizer may also hold master weights, such as
+    float32 copies of bfloat16 weights, if the script sets their gradients.
 
-    - `schedulers` advance when a step commits, and only then. A scheduler that the script steps by
-      itself need not be passed. Joiners take over the state of both kinds with the optimizer.
+    - `schedulers`: `step()` advances these, but only if the step commits. Do not pass a scheduler
+      that the script steps itself. Joiners take over a scheduler's state in either case.
     - `skip_nonfinite`: abort the step on every member if an averaged gradient is infinite or NaN.
-    - `before_step` is called in `step()`, before the vote. It serves scripts of release 0.1.0.
+    - `before_step` is called in `step()`, before the vote. It is kept for scripts of release 0.1.0.
 
-    `zero_grad()` begins a step. If the script calls it right after `step()`, the next forward pass
-    begins the step instead. When a GradScaler skips `step()` after the gradients were reduced,
-    `zero_grad()` aborts that step.
+    A `zero_grad()` at the top of the loop begins a step. If the script calls it right after
+    `step()` instead, the next forward pass begins the step. If a GradScaler skips `step()`, the
+    next `zero_grad()` aborts the skipped step.
     """
 
     # A fused optimizer sets this to True. A GradScaler then calls `step()` even with non-finite
@@ -110,8 +111,8 @@ class Optimizer(torch.optim.Optimizer):
     def step(self, closure: Callable[[], Any] | None = None) -> StepResult:  # type: ignore[override]
         """Vote on the step, and update the parameters if every member votes for it.
 
-        `closure` computes the loss once, before the vote. A peer's failure raises nothing here.
-        This raises the script's own exceptions, ConfigError, LighthouseRefused and ReplicasDiffer.
+        `closure` is called once, before the vote. Another group's failure raises nothing here. What
+        can be raised is ConfigError, LighthouseRefused, ReplicasDiffer, or the script's own error.
         """
         loss = None
         if closure is not None:

@@ -66,7 +66,7 @@ class _Share(NamedTuple):
 
 
 class DistributedSampler(torch.utils.data.Sampler[list[int]]):
-    """Yields this member's batches of indices. They depend on `seed` and on what has committed.
+    """Divides a dataset among the replica groups, and yields this rank's batches of indices.
 
         sampler = es.DistributedSampler(manager, dataset, batch_size=32)
         loader = DataLoader(dataset, batch_sampler=sampler, num_workers=2)
@@ -74,20 +74,20 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             for inputs, targets in sampler.batches(loader):
                 ...
 
-    An aborted step's samples are drawn again, and so are those of a member that has died. A step
-    may have several batches, for gradient accumulation. An epoch ends on every member after the
-    same step. If that step takes samples beyond the epoch's end, they are the first of the next
-    epoch. Joiners take the position over from a peer.
+    The batches depend on `seed`, and on which samples the job has trained on. If a step aborts or a
+    group dies, the samples that were lost are drawn again. A step may have several batches, for
+    gradient accumulation. An epoch ends in all groups after the same step, which is filled up with
+    the first samples of the next epoch if needed. A group that joins gets the others' position.
 
-    In a replica group of several ranks, each rank draws samples of its own. Where the wrapped model
-    is tensor parallel and nothing else, all draw the same. `shard=(i, n)` overrules that: this rank
-    draws the i-th of n shares of its group's samples. With `(0, 1)` all ranks draw the same.
+    In a replica group of several ranks, each rank draws different samples. If the wrapped model is
+    purely tensor parallel, they all draw the same. To choose yourself, pass `shard=(i, n)`: this
+    rank then draws the i-th of n shares of its group's samples. With `(0, 1)` all draw the same.
 
     `global_batch_size` fixes the number of samples in a step, however many groups there are. Each
     group takes its share in batches of `batch_size`, and the gradients are averaged over all
-    samples. When a group dies, the others do its part from the next step on. The samples that its
-    last step lacked make the epoch's last steps larger, so the job has
-    `ceil(epochs * len(dataset) / global_batch_size)` steps whatever fails.
+    samples. If a group dies, that one step is smaller, and afterwards the others take more batches
+    each. To make up for the small step, the epoch's last steps are a little larger. So the job has
+    `ceil(epochs * len(dataset) / global_batch_size)` steps, whatever fails.
 
         sampler = es.DistributedSampler(manager, dataset, batch_size=32, global_batch_size=512)
         for batches in sampler.steps(loader):
@@ -96,8 +96,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 loss_of(model(inputs), targets).backward()
             optimizer.step()
 
-    A script may have several samplers and loaders, for one step or for its phases. Each keeps its
-    position under its `name`. The default names follow from the order in which they are made.
+    A script may have several samplers, and use them in the same step or one after the other. Each
+    saves its position under its `name`. By default they are numbered in the order they are made.
 
     Every group needs the same `batch_size`, `seed` and length of the dataset. Use the sampler on
     the training thread only.
@@ -178,11 +178,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     # ---- for the script
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Iterate over those of the epochs 0 to `count - 1` that the job has still to train.
+        """Iterate like `range(count)`, but begin with the epoch that the job is in.
 
-        This joins the job, and begins where the other groups are. So a group that comes back
-        repeats nothing that the script does after an epoch. A `break` out of an epoch gives up the
-        rest of its samples, and every group must do so after the same step.
+        This joins the job. A group that comes back skips the finished epochs, so it does not repeat
+        the script's end-of-epoch code for them. A `break` out of the loop over batches skips the
+        rest of that epoch's samples. Every group must then break after the same step.
         """
         check_count("epochs", count, 0, EPOCHS_MAX)
         self._engine.start_step()
@@ -219,7 +219,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._engine.samples.are_several or self._engine.live_state.expects_more_parts
 
     def batches(self, loader: Any, *, endless: bool = False) -> Iterator[Any]:
-        """Iterate over the loader's batches that this member trains on, until the epoch ends.
+        """Iterate over this rank's batches from `loader`, until the epoch ends.
 
         With `endless` each epoch is followed by the next, for a loop over `manager.steps()`.
         """
@@ -231,10 +231,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._endless_batches(loader) if endless else self._batches(loader)
 
     def steps(self, loader: Any, *, endless: bool = False) -> Iterator[Iterator[Any]]:
-        """Yield an iterator over this member's batches for each step, until the epoch ends.
+        """For each step, yield an iterator over this rank's batches, until the epoch ends.
 
         Call `backward()` once for each batch, and do not divide the loss. The last call averages
-        the gradients over all batches of the step, whoever had them. `endless` is as for `batches`.
+        the gradients over the step's batches in all groups. `endless` is as for `batches`.
         """
         self._check_global_batch_size()
         batches = self._endless_batches(loader) if endless else self._batches(loader)
@@ -294,7 +294,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._is_iterating = False
 
     def set_epoch(self, epoch: int) -> None:
-        """Let the next loop run until the end of this epoch, and skip what is left before it.
+        """Make the next loop run to the end of `epoch`. Samples left of earlier epochs are skipped.
 
         A loop over `epochs` does not need this.
         """
@@ -358,7 +358,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def is_at_end(self) -> bool:
-        """Whether the epoch has no more batches. It is over when the step at hand has committed."""
+        """Whether the epoch's last batch is drawn. The epoch is over once this step commits."""
         return self._is_beyond_epoch(len(self._used))
 
     @property

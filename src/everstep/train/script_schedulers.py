@@ -4,6 +4,10 @@ There are two reasons to track them. A replica group that joins the job must get
 script calls `scheduler.step()` after `optimizer.step()` even if that step has aborted. The schedule
 would then run ahead of the job, so such a call is undone before the next vote.
 
+es.Optimizer calls `before_step` before each vote, and `step_decided` after it. `step_decided` takes
+a snapshot. The next `before_step` compares it with the schedulers, to see what the script has done
+in between.
+
 A scheduler refers to its optimizer, but the optimizer has no reference back. So the schedulers are
 found with `gc.get_referrers`; torch offers no other way.
 """
@@ -17,7 +21,8 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-# These attributes of a scheduler tell how far it has come, and not which one it is.
+# `load_state_dict` tells schedulers apart by their attributes. It ignores these, which only say how
+# far a scheduler has come.
 _STEP_COUNTERS = ("last_epoch", "_step_count")
 
 
@@ -26,19 +31,24 @@ class _Snapshot:
     """The schedulers' states and the optimizer's settings, right after a step was decided."""
 
     states: list[Any]
+    # For each parameter group, its `lr` and all other entries except the parameters.
     settings: list[dict[str, Any]]
+    # Whether that step has committed.
     is_committed: bool
 
 
 @dataclasses.dataclass(frozen=True)
 class _Pace:
-    """How often the script steps its schedulers. All groups must hold the same opinion of that."""
+    """Whether the script steps its schedulers after every step, or less often, such as per epoch.
 
-    # Whether it steps them after each step, and not less often, as once per epoch. Only then is a
-    # call undone. True is the safer guess, since few aborted steps are the last of an epoch.
+    Only in the first case is a call after an aborted step undone. In the second case the call marks
+    the end of an epoch, and must stay. All groups need the same pace, so that they undo alike.
+    """
+
+    # True is the safer guess. If it is wrong, it harms only when an epoch's last step aborts.
     is_per_step: bool = True
-    # It is a guess until the job has seen what the script does after a committed step. An aborted
-    # step proves nothing, since a script may skip `scheduler.step()` only then.
+    # `is_per_step` is a guess until we have seen what the script does after a committed step. An
+    # aborted step proves nothing: the script may call `scheduler.step()` only after commits.
     is_guess: bool = True
 
 
@@ -53,9 +63,9 @@ class ScriptSchedulers:
         self._pace = _Pace()
 
     def find(self) -> dict[str, Any]:
-        """Return the schedulers by name. Every group has the same set of names.
+        """Return the schedulers by name, such as "StepLR 0". Every group has the same set of names.
 
-        The first call looks at every object of the process.
+        The first call is slow, since it looks at every object of the process.
         """
         if self._found is None:
             schedulers = _schedulers_of(self._optimizers)
@@ -76,22 +86,23 @@ class ScriptSchedulers:
         return self._found
 
     def before_step(self) -> None:
-        """Learn how often the script steps the schedulers, or undo what followed an abort."""
+        """Learn the pace if the last step has committed, or undo `scheduler.step()` if not."""
         self._pace = self._observed_pace()
         self.undo_aborted_step()
         if self._snapshot is not None and self._snapshot.is_committed:
             self._snapshot = None
 
     def _observed_pace(self) -> _Pace:
+        """Return the pace. It is per step if a scheduler has moved since a commit's snapshot."""
         if self._snapshot is None or not self._snapshot.is_committed:
             return self._pace
         return _Pace(is_per_step=self._states() != self._snapshot.states, is_guess=False)
 
     def undo_aborted_step(self) -> None:
-        """Undo the `scheduler.step()` that has followed an aborted step."""
+        """If the last step has aborted, undo the `scheduler.step()` that has followed it."""
         if self._snapshot is None or self._snapshot.is_committed:
             return
-        # If the script has stepped no scheduler, any change of the settings is its own, and stays.
+        # If no scheduler has moved, a changed `lr` was set by the script directly, and must stay.
         if self._states() == self._snapshot.states:
             return
         for scheduler, state in zip(self.find().values(), self._snapshot.states, strict=True):
@@ -119,7 +130,7 @@ class ScriptSchedulers:
         return dataclasses.asdict(self._observed_pace())
 
     def load_pace_state(self, state: dict[str, bool], *, is_from_checkpoint: bool) -> None:
-        """Load what `pace_state` has returned. The state of an earlier release is empty."""
+        """Load what `pace_state` has returned. `state` is empty if an earlier release saved it."""
         pace = _Pace(**state)
         # The script may have been edited since the checkpoint, so the job learns the pace again.
         self._pace = _Pace(pace.is_per_step, is_guess=pace.is_guess or is_from_checkpoint)
@@ -131,9 +142,9 @@ class ScriptSchedulers:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Give each scheduler its state.
 
-        The names may not match. If a warm-up and a decay are both a LinearLR, "LinearLR 0" may be
-        the warm-up here and the decay in `state`. So each scheduler looks at the states of its
-        class, and takes the one that has the most settings equal to its own.
+        Schedulers of one class may be numbered differently in each process. If a warm-up and a
+        decay are both a LinearLR, "LinearLR 0" may be the warm-up here and the decay in `state`. So
+        each scheduler takes, of the states of its class, the one with the most equal attributes.
         """
         schedulers = self.find()
         unclaimed = {name: state[name] for name in schedulers}
@@ -160,6 +171,7 @@ def _class_and_lambda_lines(scheduler: Any) -> tuple[str, list[int]]:
 
 
 def _count_equal_settings(scheduler: Any, saved: dict[str, Any]) -> int:
+    """Count the scheduler's plain attributes, such as `gamma`, that are the same in `saved`."""
     return sum(
         isinstance(value, int | float | str | dict) and repr(value) == repr(saved.get(key))
         for key, value in vars(scheduler).items()
@@ -168,8 +180,10 @@ def _count_equal_settings(scheduler: Any, saved: dict[str, Any]) -> int:
 
 
 def _schedulers_of(optimizers: tuple[torch.optim.Optimizer, ...]) -> list[Any]:
-    # A scheduler refers to its optimizer directly or through its __dict__, so search both ways.
-    # gc.get_objects() would be simpler, but its result would include tuples that another thread is
+    # To the garbage collector, what refers to the optimizer is either the scheduler itself or the
+    # scheduler's __dict__. So also look for the owners of the dicts that refer to the optimizer.
+    #
+    # gc.get_objects() would be simpler. But its result would include tuples that another thread is
     # still building, and CPython allows no second reference to such a tuple.
     dictionaries = [it for it in gc.get_referrers(*optimizers) if type(it) is dict]
     schedulers = []

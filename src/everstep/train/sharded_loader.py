@@ -30,7 +30,7 @@ Shard = TypeVar("Shard")
 
 
 class ShardedLoader(Generic[Shard]):
-    """Yields the batches of a list of shards. Each batch counts once, whoever comes or dies.
+    """Yields the batches of a list of shards. Each is trained on once, even as groups join or die.
 
         loader = es.ShardedLoader(manager, files, open_shard)
         for batch in loader:
@@ -38,20 +38,23 @@ class ShardedLoader(Generic[Shard]):
 
     `open_shard(shard)` returns a loader: an iterable over the shard's batches, such as a
     DataLoader. It must always give the same batches in the same order. Each group takes one shard
-    at a time, in the order of the list. If a group dies, its shard is the next to be handed out,
-    and goes on after its last committed batch. If the shard's loader has `state_dict` and
-    `load_state_dict`, only a few batches are read again to reach that batch. A plain DataLoader
-    over a map-style dataset skips straight to it. Any other loader is read from its beginning.
+    at a time, in the order of the list.
 
-    The loop ends on all groups after the same step. Until then, a group that has no shard left gets
-    batches that do not count.
+    If a group dies, the next group that needs a shard takes the unfinished one, and continues after
+    its last committed batch. A plain DataLoader over a map-style dataset skips straight there. A
+    loader with `state_dict` and `load_state_dict` reads on from a recent state. Any other loader
+    reads the shard again from its beginning, and drops the batches that are already trained on.
 
-    `batches_per_step` fixes the number of batches in a step, however many groups there are. Iterate
-    over `steps()` then. The position is part of the state that joiners and checkpoints get. `name`
-    is its key there, as for a DistributedSampler. Use the loader on the training thread only.
+    The loop ends in all groups after the same step. Until then, a group that has no shard left gets
+    a repeated batch, whose gradients are ignored.
 
-    The ranks of one group read the same shard, and take its batches in turn. Tensor parallel ranks
-    all take the same ones. Where a shard's last batches are too few, several ranks get the same.
+    `batches_per_step` fixes the number of batches in a step, however many groups there are. With
+    it, iterate over `steps()`. Joiners and checkpoints get the position in the data under `name`,
+    as for a DistributedSampler. Use the loader on the training thread only.
+
+    The ranks of one group read the same shard, and take its batches in turn. If a shard ends with
+    fewer batches than there are ranks, those are repeated so that every rank gets one. Tensor
+    parallel ranks all take the same batches.
     """
 
     # A loader's state is taken every STATE_EVERY batches, and shared every STATE_EVERY steps. A
@@ -124,10 +127,10 @@ class ShardedLoader(Generic[Shard]):
         return self._batches()
 
     def steps(self) -> Iterator[Iterator[Any]]:
-        """Yield an iterator over this group's batches for each step, until the shards end.
+        """For each step, yield an iterator over this rank's batches, until the shards end.
 
         Call `backward()` once for each batch, and do not divide the loss. The last call averages
-        the gradients over all batches of the step, whoever had them.
+        the gradients over the step's batches in all groups.
         """
         if self._batches_per_step is not None and self._batches_per_step % self._reading_ranks():
             raise ConfigError(
