@@ -78,18 +78,23 @@ def write_on_main(
     changed. So `set_main(True)` tells the trainer right before `write`.
     """
 
-    def write_if_main(_: object) -> float:
-        is_main = manager.participating_rank() == 0
+    def write_if(is_main: bool) -> bool:
         set_main(is_main)
         if is_main:
             with manager.section("checkpoint"):
                 write()
-        return 0.0
+        return is_main
 
     # `evaluate` divides batches among the groups. A single dummy batch goes to the first group, and
-    # the others wait for its result. If none comes, each of them runs `write_if_main` itself, which
-    # is why that function checks who is main.
-    engine_of(manager).evaluate([None], write_if_main, runs_modules=False)
+    # the others wait for its result. If none comes, each of them runs that batch itself, which is
+    # why the function checks who is first.
+    is_written = engine_of(manager).evaluate(
+        [None], lambda _: write_if(manager.participating_rank() == 0), runs_modules=False
+    )
+    # A group that has just died still counts as the first, until the lighthouse has noticed. But
+    # `evaluate` has found it dead, and has made the next group the main one.
+    if not is_written and manager.is_main:
+        write_if(is_main=True)
 
 
 class SharedLoader:
