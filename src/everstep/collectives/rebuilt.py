@@ -227,8 +227,9 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         self._helper_name = helper_name
         # This guards the next six fields. It is held only briefly, as `abort` must never wait.
         self._lock = threading.Lock()
-        # The highest ids that were passed to `abort`, and that `configure` has begun to build.
+        # The highest id that was passed to `abort`.
         self._aborted_up_to: QuorumId | None = None
+        # The highest id for which `configure` has begun a build.
         self._newest_quorum_id: QuorumId | None = None
         self._is_closed = False
         self._building: QuorumGroup[Any] | None = None

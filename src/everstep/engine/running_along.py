@@ -100,8 +100,8 @@ class RunningAlong:
             self._lender.at_vote(begun)
         if Standing.CHECKING not in begun.partial.values():
             return
-        # A check waits for the loan that the donor opens at its own vote. Suppose that the donor's
-        # script issues another reduction instead. Then each would wait for the other. So all first
+        # A check waits until the donor reaches its vote and offers its state. If the donor's script
+        # issued another reduction instead, each would wait for the other. So all members first
         # issue this empty collective, which raises at once if a member issues something else.
         self._presence.group.least(END_OF_STEP, ())
         if begun.partial.get(begun.rank) is Standing.CHECKING:

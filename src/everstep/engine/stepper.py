@@ -198,9 +198,10 @@ class Stepper:
 
         This joins, builds a process group and recovers as needed, and is cheap otherwise.
 
-        Suppose that the leader has begun the attempt, and then a failure comes. The leader's script
-        may be waiting for a follower's, in a collective of the script's own. If the follower waited
-        here for the new quorum, neither would go on. So it begins the attempt without settling.
+        A follower does not wait to settle if its leader has begun the attempt already
+        (`replica.has_begun`). The leader's script may be waiting for the follower's, in a
+        collective of the script's own. If a failure came and the follower waited here for the new
+        quorum, neither would go on.
         """
         if self._begun is not None:
             return False
@@ -326,8 +327,8 @@ class Stepper:
 
     def _add_header(self, *, is_of_backward: bool) -> StepHeader:
         """Return a new step header. The caller must add it to the current unit."""
-        # A partial member contributes no samples. It still makes this call, since the sampler
-        # tracks by it what the script has used.
+        # A partial member contributes no samples. It still calls `_contribution`, since that call
+        # also tells the sampler that the batches drawn so far are being reduced.
         contribution, extra_reduction = self._contribution(is_of_backward)
         if self.along.is_partial:
             contribution = Contribution(weight=0)
@@ -426,8 +427,8 @@ class Stepper:
         except StepInterrupted as error:
             with reporting_failure(self._presence, quorum.id):
                 if isinstance(error, OperationsDiffer):
-                    # Only a group of one rank may give optional reductions up here. Several ranks
-                    # could learn of the mismatch at different times.
+                    # Only a group of one rank may turn optional reductions off here. The ranks of a
+                    # larger group could learn of the mismatch at different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
                     self._blame(quorum, str(error))

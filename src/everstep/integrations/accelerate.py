@@ -154,7 +154,7 @@ class _ReplicaGroup(Accelerated):
         self._open_trackers: Callable[[], object] | None = None
         # With accelerate, a script makes its schedule as if for one process, and accelerate steps
         # the scheduler `num_processes` times in each step. So the 1 that the base class has set
-        # would make the schedule too slow. Use the number of processes when all groups are there.
+        # would make the schedule too slow. Use the number of processes that the full job has.
         self._set_num_processes(announced_workers(manager))
         override_methods(
             accelerator,
@@ -257,8 +257,8 @@ class _ReplicaGroup(Accelerated):
     def end_training(self, original: Callable[[], Any]) -> None:
         """Leave the job and report the training as finished, as the end of `with manager:` does.
 
-        A restarted group that counts its own steps would train on after the others have left. With
-        this report, the lighthouse ends that group too.
+        The report lets the lighthouse end restarted groups too. Without the report, a restarted
+        group whose script counts its own steps would train on after the others have left.
         """
         original()
         self.manager.__exit__(None, None, None)

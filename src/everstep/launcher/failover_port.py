@@ -42,7 +42,7 @@ def open_port(settings: JobSettings) -> Port:
     for endpoint in meeting.own_endpoints:
         host, number = host_and_port(endpoint)
         # `bind` is either the wildcard address, or a loopback address. In the second case listen
-        # on the endpoint's own host, since there are many loopback addresses.
+        # on the endpoint's host, which may be another loopback address, such as 127.0.0.2.
         listen_on = host if is_loopback(bind) else bind
         try:
             return Port(_listener(listen_on, number), endpoint)

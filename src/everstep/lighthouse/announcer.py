@@ -16,8 +16,8 @@ from everstep.link.notify import Notification, Sender, explained
 from everstep.settings.config import LighthouseSettings
 
 # To find a job's alarms, the server must build the job's summary, and does nothing else meanwhile.
-# That may take this share of its time: if a job took 10 ms, `announce` then pauses for 1 s. No
-# pause is longer than ASK_S.
+# `announce` pauses after each job, to keep that work to this share of the server's time. After
+# 10 ms of work it pauses for 1 s. No pause is longer than ASK_S.
 CPU_SHARE_MAX = 0.01
 
 log = logging.getLogger("everstep.notify")

@@ -1,8 +1,9 @@
 """Detects members or nodes that have been silent or disconnected for too long.
 
-Two ideas are from HashiCorp's memberlist. A member is suspected before it is declared dead. And if
-the detector itself runs late, because its process was stopped or its loop was blocked, it first
-extends every deadline by that delay.
+Two ideas are from HashiCorp's memberlist. A silent member is first *doubted*, and only later
+*suspected*, which means that it is held to have failed. And if the detector itself runs late,
+because its process was stopped or its loop was blocked, it first extends every deadline by that
+delay.
 """
 
 import heapq

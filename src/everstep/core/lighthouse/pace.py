@@ -116,8 +116,8 @@ class Pace:
         if self._first_step <= _NO_STEP:
             self._first_step = beat.step
         has_not_stepped = self._step == self._first_step
-        # If the reported step falls before the job has made any, the checkpoint has proved damaged,
-        # and the history begins with an older one.
+        # A heartbeat may report a lower step before the job has made its first step. That means the
+        # checkpoint has proved damaged, and the history begins with an older checkpoint.
         if has_not_stepped and 0 <= beat.step < self._step:
             self._step = _NO_STEP
             self._first_step = beat.step

@@ -79,7 +79,8 @@ class EventKind(str, enum.Enum):
     RENDEZVOUS_FAILED = "rendezvous-failed"
     # A node has closed the rendezvous for all nodes.
     RENDEZVOUS_CLOSED = "rendezvous-closed"
-    # `node` was silent in a complete round. It is told so when it is heard of again.
+    # `node` fell silent after its rendezvous round was complete, and is treated as dead. It learns
+    # of its eviction when it reconnects.
     NODE_EVICTED = "node-evicted"
     # `node` has asked to be excluded, or has failed too often. It stays out until it is admitted.
     NODE_EXCLUDED = "node-excluded"
