@@ -71,8 +71,8 @@ SIT_OUT_STEPS_MAX = STEPS_KEPT
 # An average is reduced as a sum, and divided afterwards.
 _REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "max": ReduceOp.MAX}
 # A sentinel for `_first_zero_grad`, set if the script makes a step before its first `zero_grad()`.
-# Such a script calls `zero_grad()` after `step()`, so that call must not begin a step. It never
-# does, since the sentinel equals no line of the script (see `Engine.zero_gradients`).
+# In such a script, `zero_grad()` follows `step()` and must not begin a step. The sentinel ensures
+# that, since it equals no line of the script (see `Engine.zero_gradients`).
 _AFTER_A_STEP = "after a step"
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
 _SITS_OUT = "this group joins the others when its next iteration begins"
@@ -205,7 +205,8 @@ class Engine:
         if is_placed_by_launcher and has_lighthouse() and not dist.is_initialized():
             # The job has a lighthouse, but the agent may have started its workers as one
             # torch.distributed world, as torchrun does. They then have no replica group id to join
-            # with, and this has the agent restart them as groups. Otherwise it returns at once.
+            # with, so the agent must restart them as groups. In any other case the call below
+            # returns at once.
             start_again_as_groups()
         settings = manager_settings(**self._arguments)
         self._settings = settings
@@ -735,7 +736,8 @@ class Engine:
         if presence.group_size > 1 and self.uneven_passes.may_be_uneven(decision.contributions):
             # From now on one group may make more passes in a step than another, and so ask for more
             # optional reductions. Groups of one rank turn those off when such a mismatch occurs
-            # (stepper.py). Several ranks could notice it at different times, so they do it now.
+            # (stepper.py). The ranks of a larger group could notice the mismatch at different
+            # times, so they turn optional reductions off in advance.
             self.stepper.makes_optional = False
         self._listeners = decision.listeners
         self._last_step_taken_part_in = decision.step

@@ -65,8 +65,8 @@ class Turns:
             if self._first_turn == ANY_OPTIMIZER:
                 self._first_turn = begins_with
             elif begins_with not in (self._first_turn, ANY_OPTIMIZER):
-                # The script has changed its order. Suppose that iterations begin with "A", and the
-                # count now puts an end behind "BA". That is the middle of an iteration "AB". So
+                # The script has changed its order. Suppose that its iteration is "AB", but the
+                # count says that "BA" was a whole iteration. The real end is still to come. So
                 # this step is not counted, and the next step is checked as the end instead.
                 self._step_count -= 1
 

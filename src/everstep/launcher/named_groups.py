@@ -28,7 +28,8 @@ def group_ids(
     All nodes of a group must arrive at the same name, and no other group may have that name.
     `--replica-group-id` takes precedence. Without it, the groups are:
 
-    - named after the Slurm job, if that has only one group's nodes, and other groups are expected;
+    - named after the Slurm job, if Slurm has started exactly as many nodes as one group has, and
+      more groups are expected from elsewhere;
     - else numbered, if this node runs all of the job's groups, or has a number;
     - else named after the host. That works only for groups of one node.
     """
@@ -136,7 +137,7 @@ def may_change_group(options: ParsedOptions, node: NodePlacement, groups: tuple[
 def groups_to_choose_from(
     options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]
 ) -> int:
-    """Return among how many groups this node may choose an unused one, if its own group is full.
+    """Return how many groups this node may choose from, if it finds its own group full.
 
     Each Kubernetes Job and each Slurm step (one `srun`) numbers its nodes from 0. Suppose that two
     of them start nodes for one job. Then two nodes pick group 0, and another group gets no node. So
@@ -174,7 +175,7 @@ def placement_in_group(
         if may_change_group(options, node, groups) and ranks != RankPolicy.INFRASTRUCTURE.value:
             return dataclasses.replace(node, number=None, nodes_started=0)
         return dataclasses.replace(node, number=node.number % nodes_max, nodes_started=0)
-    # Without groups, the number stays as it is. It is only checked, if it is to be the node's rank.
+    # Without groups, the number stays as it is. If it is to be the node's rank, check its range.
     is_number_the_rank = options.is_given("node_rank") and ranks in ("", "infrastructure")
     if is_number_the_rank and options.node_rank >= nodes_max:
         raise ConfigError(

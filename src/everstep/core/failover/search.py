@@ -40,10 +40,10 @@ class Search:
 
     @property
     def allows_founding(self) -> bool:
-        """Whether all addresses have been tried, and this node is not the one that is cut off.
+        """Whether this node may create a council. All addresses must have been tried first.
 
         A silent voter may be off for good, and then waiting for it is in vain. But it may also
-        train on behind a broken network, and then a new council would be a second one. So we count.
+        train on while this node is cut off from it, and then a new council would be a second one.
         Founding is allowed if the nodes known to have no council, including this one, outnumber the
         silent voters. With two silent voters, this node needs two more nodes without a council.
         """
