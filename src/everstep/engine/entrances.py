@@ -153,8 +153,9 @@ class Entrances:
     def ends_iteration(self) -> bool | None:
         """Return whether the next step begins an iteration, or None if the entrances do not tell.
 
-        They also do not tell if every step has an entrance. A GAN may draw one batch for its critic
-        and one for its generator. It then passes two entrances, but only one begins an iteration.
+        The result is None if the next entrance cannot be predicted, and also when every step has an
+        entrance. For example, a GAN may draw one batch for its critic and one for its generator. It
+        then passes two entrances, but only one begins an iteration.
         """
         steps = self._steps_to_entrance
         if steps is None or self._iteration_lengths[0] == 1:

@@ -159,10 +159,10 @@ class Interrupter:
     def clear_end_reason(self) -> None:
         """Forget why the last call ended, so that the reason does not end the next one.
 
-        Call this on the thread that receives the restart server's messages (meeting.py), which also
-        calls `interrupt`. Suppose that `End` follows right after `Begin`. If the main thread
-        cleared the reason for `Begin`, it could do so too late, and erase the reason that `End` has
-        set.
+        Call this on the thread that receives the restart server's messages (meeting.py), when a
+        `Begin` message announces the next call. An `End` message may follow at once, and that
+        thread then calls `interrupt`. If the main thread did the clearing, it could come too late
+        and erase the new reason.
         """
         with self._changed:
             self._end_reason = ""

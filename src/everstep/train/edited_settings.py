@@ -58,8 +58,8 @@ class EditedSettings:
 
     def warn_of_unused(self, current: Mapping[str, str], *, is_from_checkpoint: bool) -> None:
         """Warn of edited settings that the loaded state overrides with the values in `current`."""
-        # Earlier releases store no initial settings, so every setting would count as edited. That
-        # is accepted after a resume, but a group that joins a running job stays silent.
+        # State from an earlier release has no initial settings, so every setting counts as edited
+        # and the warning may be false. A resume warns anyway, but a join of a running job does not.
         if not self._initial_job_settings and not is_from_checkpoint:
             return
         unused = []

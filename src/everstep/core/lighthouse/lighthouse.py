@@ -125,7 +125,7 @@ class LighthouseMachine:
         # after the lighthouse's start that would be premature, since the group may still connect.
         # So until this time they get the text way_out.JUST_BEGUN instead.
         self._advice_withheld_until: float | None = None
-        # Another member has named these as the cause of a failed collective, at any time so far.
+        # The members that another member has ever named as the cause of a failed collective.
         self._blamed_by_peers: dict[MemberId, None] = {}
         # Until this time, a group that has not sent Hello yet is assumed to be reading the state of
         # a member (donors.py).
@@ -440,7 +440,8 @@ class LighthouseMachine:
                 out += self._reconfigurer.suspect(member, Cause.PROCESS_EXITED, why, now)
                 out += self._reconfigurer.try_grant(now)
             else:
-                # After a stop, the grace is 0, so the last member does not wait for a successor.
+                # If the whole job is to stop, the last member must not wait for a successor. The
+                # None makes that wait 0.
                 peer = None if request.is_stop else self._roster.of(member)
                 grace_s = peer.hello.drain_grace_s if peer else 0.0
                 out += self._drain(member, now, SUCCESSOR_WAIT_FACTOR * grace_s)
@@ -464,7 +465,7 @@ class LighthouseMachine:
             # A waiting joiner leaves by itself. One that is just entering the quorum asks again.
             return []
         if member in state.leaving:
-            # A repeated request matters only if it allows no wait.
+            # A repeated request is ignored, unless it asks the member to leave without waiting.
             cuts_earlier_wait_short = not successor_wait_s
             if not cuts_earlier_wait_short:
                 return []

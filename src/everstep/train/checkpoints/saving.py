@@ -215,7 +215,7 @@ class Saving:
             raise
 
     def _find_intent(self) -> Intent | None:
-        """Look for rank 0's Intent in both places where it may be, and save where it is found."""
+        """Look for rank 0's Intent in both possible folders, and switch to the one that has it."""
         name = files.intent_name(self._writer.name)
         for subfolder in ("", self._writer.ownership.fallback_subfolder):
             if name in self._storage.list(files.step_folder(subfolder, self._step)):
