@@ -62,7 +62,7 @@ def watched_by_gloo() -> list[OpenSocket]:
     """Return the listeners and connections of every Gloo group in this process, ours or not.
 
     Gloo's entries in an epoll are recognised by two signs. They wait for exactly _GLOO_EVENTS. And
-    their user data is a pointer (Gloo's loop.cc), where libuv and Python store the descriptor.
+    their user data is a pointer (Gloo's loop.cc), whereas libuv and Python use the descriptor.
     """
     return [
         entry.opened

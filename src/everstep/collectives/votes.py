@@ -1,7 +1,7 @@
 """The process group that the engine uses. It checks that all members issue the same operations.
 
 It also carries *votes*: MIN-reductions of a few integers, by which the members agree on a step.
-Large reductions go to the group over Gloo or NCCL. Votes, barriers and small tensors go over direct
+Large reductions go over Gloo or NCCL. Votes, barriers and small tensors go over direct
 connections (wires.py), which are much quicker for tiny messages.
 
 Before a reduction the members compare its name, size and dtype (a *comparison*). Without that, a

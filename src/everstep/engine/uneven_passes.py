@@ -104,8 +104,7 @@ class UnevenPasses:
         # commits, and joiners take it over with the state.
         self.are_announced = False
         # Two numbers: how many members the history's first step had, and their highest incarnation.
-        # A group that leaves lowers the count, and one that starts later has a higher incarnation.
-        # Joiners take them over. The list is empty before that step.
+        # The list is empty before that step. Joiners take it over with the state.
         self.first_members: list[int] = []
         self._step = _Step()
 
@@ -115,6 +114,7 @@ class UnevenPasses:
         That is so once a group has come or gone, in a loop with several passes in a step. Call this
         after every commit with the step's members, so that all of them get the same answer.
         """
+        # A group that leaves lowers the count, and one that starts later has a higher incarnation.
         count_and_newest = [
             len(members),
             max((member.incarnation for member in members), default=0),

@@ -180,7 +180,7 @@ class Jobs:
         job = self._jobs.get(job_id)
         if job is None:
             raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
-        # An absent group is included only if it may still hold state.
+        # These are the quorum's groups, and the groups outside it that may still hold state.
         members_and_absent = job.machine.members()
         orders = self.orders(job_id)
         status: Any = self._status_of(job_id)
@@ -225,7 +225,7 @@ class Jobs:
                 answer = f"the state of group {name} is kept; the other groups take it over"
             case "stop":
                 orders.stop(members_and_absent, status, grace_s)
-                # With `--replica-groups auto`, nodes may still wait for a *seat*: their group.
+                # With `--replica-groups auto`, nodes may still wait for a *seat* (a group number).
                 was_seating = self.rendezvous.stop_seating(job_id, STOPPED)
                 for group in members_and_absent:
                     job.receive(DrainGroup(group, is_stop=True))

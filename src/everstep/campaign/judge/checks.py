@@ -1,8 +1,9 @@
 """The rules that judge a campaign. Each function checks one claim, and says what it has found.
 
-A History (history.py) has the job's committed steps. Its `heads` are those that were the newest at
-their time, including lost ones. A *replay* trains on the job's batches again, in plain PyTorch. An
-*undisturbed* run does the same training without failures, with the samples in another order.
+A History (history.py) has the job's committed steps. Its `heads` are the steps by which the job has
+advanced, including those that it lost later. A *replay* trains on the job's batches again, in plain
+PyTorch. An *undisturbed* run does the same training without failures, with the samples in another
+order.
 """
 
 import collections

@@ -288,7 +288,8 @@ class Replica(ReplicaState):
             # Drop the cached member lists: the new lighthouse does not know those quorums.
             self._known_quorums.clear()
         self.lighthouse = message.lighthouse
-        # The lighthouse's journal does not cover these ranges of quorum ids. Hello repeats them.
+        # Gaps are the ranges of quorum ids that the lighthouse has skipped (core/branches.py).
+        # The member sends them back in each Hello.
         self._gaps = message.gaps
         self._stranger_because = ""
         self.member = message.member
@@ -481,7 +482,7 @@ class Replica(ReplicaState):
     def _drop_state(self) -> None:
         """Give up the state, which no longer counts. The member will fetch the others' state."""
         if self.lineage is not None:
-            # The script must still get the units that were counted. `given_in` says why.
+            # The script must still get the units that were counted (see `ReplicaState.given_in`).
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
             # The tensors of a member that was whole still hold its state, which is now outdated.
             self._has_older_state = not self.is_partial
@@ -711,8 +712,8 @@ class Replica(ReplicaState):
 
         The member puts a proposal off, by voting for the current quorum, in two cases:
 
-        - The proposal keeps only partial members, so nobody would hold the state. It waits until
-          one of them has become whole (P4).
+        - The proposal keeps only partial members, so nobody would hold the state. The proposal waits
+          until one of them has become whole (P4).
         - The proposal has joiners, and the script is in the middle of an iteration, such as between
           the two optimizers of a GAN. A joiner's script starts at the top of its loop, so the
           proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
@@ -770,8 +771,8 @@ class Replica(ReplicaState):
             return []
         self.deferred_vote = None
         out: list[Effect] = []
-        # All members know the result, so not all need to report it. Only a group whose own weights
-        # differ does, and the quorum's first member. Without `detail` there is nothing to report.
+        # All members know the result, so only some report it: the quorum's first member, and each
+        # group whose own weights differ. Without `detail` there is nothing to report.
         differs_here = event.difference is Difference.HERE
         if event.detail and (differs_here or self.rank == 0):
             out.append(
@@ -877,7 +878,7 @@ class Replica(ReplicaState):
             self.lineage = genesis(self.lineage.history, step)
 
     def _send(self, message: ToLighthouse) -> list[Effect]:
-        """Send the message if the link is up. Nothing is queued: the next Hello has all state."""
+        """Send the message, or drop it if the link is down: the next Hello is a full report."""
         return [Send(message)] if self._is_link_up else []
 
 
