@@ -12,8 +12,8 @@ job. It sends a manifest of the state's structure, the tensors' bytes in chunks,
 
 A *snapshot* is the state as it is served, straight from the live tensors (snapshot.py). Each one is
 served under a *key*, a name that donor and joiner both compute. A joiner accepts no chunk without
-its digest. The donor sends no digest for a chunk that it has read after revoking the snapshot,
-since the tensors may have changed by then.
+its digest. Before the donor changes the tensors, it revokes the snapshot. From then on it sends
+none of that snapshot's digests.
 
 Before the first request both ends prove that they know the job token (net/peer_auth.py), and the
 joiner names one key. The connection can read only that key's snapshot. After that, the digests
