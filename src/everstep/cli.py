@@ -177,7 +177,7 @@ def _seconds(flag: str, help_text: str) -> Option:
 
 
 def command(*options: Option) -> Callable[[Command], Command]:
-    """Register the decorated function as a subcommand, with its name and its docstring as help."""
+    """Register the decorated function as a subcommand of that name. Its docstring is the help."""
 
     def add(function: Command) -> Command:
         # The function `help_` becomes the command `help`, and `force_lead` becomes `force-lead`.
@@ -331,7 +331,8 @@ def lighthouse(args: Namespace) -> None:
 def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
     """Split the value of `--bind`, which may be HOST, HOST:PORT or PORT, into `bind` and `port`.
 
-    The result has only the settings that replace what the user typed, and may be empty.
+    The result has `port` only if the value names a port. The caller keeps an option as it was
+    typed if the result lacks its key.
     """
     # `--bind 0` is short for 0.0.0.0, and is not a port. LighthouseSettings rejects an empty value.
     if bind is None or spelling.unquoted(bind) in ("", "0"):

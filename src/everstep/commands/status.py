@@ -124,7 +124,8 @@ def why_of_job(summary: Summary, target: LinkTarget) -> str:
 
 
 def why_of_ended_job(summary: Summary) -> str:
-    """Explain a job that has ended. Its lighthouse is gone, so commands show a placeholder."""
+    """Explain a job that has ended."""
+    # The job's lighthouse is gone, so suggested commands have a placeholder for its address.
     text = explanation.of_job(summary, option_words(lighthouse="HOST:PORT"))
     return f"No job of yours runs here. This is how one ended, {day_and_time(summary['at'])}:\n\n{text}"
 

@@ -48,7 +48,8 @@ def pre_join_key(presence: Presence) -> str:
 def roles_of(comparison: Comparison) -> Roles:
     """Return the Role of each weight and of each tensor of an optimizer's state, by its address.
 
-    A weight and its optimizer state get the same number, so that they are sent together.
+    Tensors are sent in the order of the numbers in their Roles. A weight and its optimizer state
+    get the same number, so that they are sent together.
     """
     roles: dict[int, Role] = {}
 

@@ -161,7 +161,7 @@ class Door:
         the destination ends both the attempt and the pause.
         """
         changed = self._destination_changed
-        # `upstream` is the connection to the leader. The client's connection becomes its other end.
+        # `upstream` is the connection to the leader. Once it is open, it is paired with the client.
         upstream = _RelayEnd(lambda: self._relays.pop(upstream, None))
         connecting = asyncio.ensure_future(
             asyncio.get_running_loop().create_connection(

@@ -196,7 +196,7 @@ class FailoverNode:
         The council tells jobs apart by the text of `--rdzv-endpoint`. Suppose that one node was
         given `node0` and another `10.0.0.1`, which is the same host. They would stay in two
         councils. So for a letter from another council, both sides' names are resolved and compared.
-        That is done only while no group holds state, since later this agent may not switch.
+        That is skipped once a group holds state, since an agent then stays with its council.
         """
         self._receive(event)
         council = self._council

@@ -39,8 +39,8 @@ class RngState:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         state = formats.RNG.read(state)
-        # The owner is the "GROUP/RANK" that saved a state. A rank restores its own state exactly,
-        # and derives a new seed from that of another. Without a manager there is no owner.
+        # The owner is the "GROUP/RANK" that saved a state. A rank restores its own state exactly.
+        # From another rank's state it derives a new seed. Without a manager there is no owner.
         owner = self._owner
         if owner is None or state["owner"] in (None, owner):
             # A restarted process may not have used its GPU yet, but needs that state all the same.
