@@ -108,9 +108,9 @@ class ReconfigurableProcessGroup(ABC):
 
         Return what every member has passed as `payload`, by rank.
 
-        By then no member starts another operation on the previous group, but a slower one may still
-        be receiving a result over it. So that group stays open until `release_previous`, unless it
-        was aborted.
+        Once all are connected, no member starts another operation on the previous group. But a slow
+        member may still be receiving a result over that group. So the previous group stays open
+        until `release_previous`, unless it was aborted.
 
         When this returns, the operations of aborted groups have ended or have been given up (see
         `Work.wait`). It raises:

@@ -21,7 +21,7 @@ from everstep.engine.buckets import Bucket
 from everstep.engine.siblings import Siblings
 from everstep.engine.upload import upload
 
-# The two rows of `_Rows._marks`.
+# Indices into `_Rows._marks`, which says which parameters have a dense or a sparse gradient.
 _DENSE = 0
 _SPARSE = 1
 

@@ -95,8 +95,8 @@ class NodeClient:
     - `on_order(order)` gets an operator's orders, if `spec.launched` is set, as by `everstep run`.
     - `show_logs()` returns the end of what the workers have written. It may block.
 
-    All callbacks but `show_logs` run on the link's thread, and must not block or raise. The
-    `worker` that a callback gets may belong to another node.
+    All callbacks but `show_logs` run on the link's thread, and must not block or raise. A callback
+    may get a `worker` that the agent no longer runs, and must tolerate that.
     """
 
     def __init__(self, target: LinkTarget, group: str, spec: NodeSpec) -> None:
@@ -257,7 +257,7 @@ class NodeClient:
     def stand(self, health: NodeHealth) -> None:
         """Report this node's health in its round.
 
-        When all healthy nodes have FINISHED, the rendezvous is closed.
+        The rendezvous is closed when all nodes that are not UNHEALTHY have reported FINISHED.
         """
         with self._changed:
             self._send(self._machine.report_health(health))

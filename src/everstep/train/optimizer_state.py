@@ -72,8 +72,8 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> Non
 def _restored(loaded: Any, saved: Any, parameter: torch.Tensor) -> Any:
     """Return `loaded` with torch's changes undone, by comparing it with `saved`.
 
-    Both are the same value of a parameter's state, after and before `load_state_dict`. Dicts are
-    updated in place.
+    `saved` is a parameter's state, or a value within that state. `loaded` is what `load_state_dict`
+    has made of `saved`. Dicts are updated in place.
     """
     if isinstance(loaded, torch.Tensor) and isinstance(saved, torch.Tensor):
         # Undo only torch's cast to the parameter's dtype. A cast to any other dtype is the choice

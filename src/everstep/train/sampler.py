@@ -424,7 +424,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._reduced_blocks = len(self._used)
         if not self._used:
             # Nothing was drawn for this step. That is usual for a second optimizer, since the first
-            # one's step has committed the batch. The gradients count if that batch has counted.
+            # one's step has committed the batch. The gradients come from that batch, so they count
+            # unless this slot had no block.
             return Contribution(weight=min(self._local_blocks, 1))
         if not self._local_blocks:
             # The step has no block for this slot. Its batch is a repeat of another's (`_draw`).
@@ -600,8 +601,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _accept_batch(self) -> bool:
         """Return whether the batch that the loader has just delivered is still this member's."""
         if not self._engine.samples.have_drawn:
-            # The script may have reduced a tensor of its own after the last step, such as a loss
-            # for its log. That has opened a step, which is aborted here.
+            # The script may have reduced a tensor of its own after the previous step, such as a
+            # loss for its log. That has opened a step, which is aborted here.
             self._engine.skip_open_step()
         is_epoch_over = self._is_epoch_over()
         if not is_epoch_over:
@@ -681,7 +682,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return first >= (self._loop_epoch + 1) * self._length
 
     def _update_slot(self) -> None:
-        """Work out this rank's slot and share from the members of the step at hand."""
+        """Work out this rank's slot and number of blocks from the members of the step at hand."""
         members, me = self._engine.members()
         groups = slots_of(self._contributors, members)
         if me not in groups:
@@ -691,9 +692,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         slot = groups.index(me) * shares + share
         slots = len(groups) * shares
         if self._reduced_blocks and (slot, slots) != (self._slot, self._slots):
-            # A GradScaler has skipped the last step, so its blocks are still in `_used`, and would
-            # commit with this one. But the slots have changed since, and a member that has just
-            # joined has no such blocks. So they are dropped, and drawn again.
+            # A GradScaler has skipped the previous step. That step's blocks are still in `_used`,
+            # and would commit with this step. But the slots have changed since, and a member that
+            # has just joined has no such blocks. So they are dropped, and drawn again.
             self._used.clear()
             self._reduced_blocks = 0
         self._slot = slot

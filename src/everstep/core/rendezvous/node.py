@@ -60,7 +60,7 @@ class NodeStage(enum.Enum):
 
 
 class NodeMachine:
-    """One node in the rendezvous of one group of a job. `spec.nonce` names the node's process."""
+    """One node in the rendezvous of one group of a job."""
 
     def __init__(self, group: str, spec: NodeSpec) -> None:
         self._group = group

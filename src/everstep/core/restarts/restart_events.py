@@ -53,7 +53,8 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     is_done: bool = False
     # The script has ended because its group was drained or sent away.
     has_departed: bool = False
-    # Why the worker ended, as text for logs. It may describe the failure of another worker.
+    # The first failure among the group's workers on this node, as text for logs.
+    # It is "" if this worker has exited cleanly.
     detail: str = ""
     # The cause is a mistake in the script, or in how the script was called.
     would_fail_again: bool = False
@@ -151,9 +152,9 @@ class EndRequested(msgspec.Struct, frozen=True):
 
 
 class JobGoesOn(msgspec.Struct, frozen=True):
-    """A group has failed, but others hold the trained state. The budget may count that as progress.
+    """A group has failed, but others hold the trained state.
 
-    See `job_goes_on` in budget.py.
+    `--max-restarts auto` counts that as progress (`job_goes_on` in budget.py).
     """
 
 
@@ -172,9 +173,9 @@ RestartEvent = GroupEvent | DrainRequested | JobGoesOn | JobFinished
 class Stop(enum.Enum):
     """How workers are told to end."""
 
-    # The workers get SIGTERM, and those that are stopped also get SIGCONT.
+    # The workers get SIGTERM, and then SIGCONT in case they are suspended.
     ASK = "ask"
-    # The workers' whole process groups get SIGKILL.
+    # Each worker's whole Unix process group gets SIGKILL.
     KILL = "kill"
 
 

@@ -1,8 +1,8 @@
 """How fast a job has stepped with all its groups, as one member has seen it.
 
-Suppose that a node dies with the lighthouse and a group on it. The new lighthouse sees the job only
-without that group, and would take the present speed for the usual one. So the members remember the
-usual speed, and their heartbeats carry it.
+Suppose that one node runs both the lighthouse and a group, and dies. The new lighthouse sees the
+job only without that group, and would take the present speed for the usual one. So the members
+remember the usual speed, and their heartbeats carry it.
 """
 
 import msgspec
