@@ -84,8 +84,8 @@ class Storage:
             return
         newest = max(files, key=lambda file: files[file].written_at)
         with newest.open("r+b") as stream:
-            # The damage should hit the weights. With Adam's two moments behind them, they fill the
-            # first third of the file. The middle of that third is at one sixth.
+            # The damage should hit the weights. They fill the first third of the file if Adam's two
+            # moments fill the rest. The middle of the first third is at one sixth.
             offset = stream.seek(files[newest].size // 6)
             block = stream.read(DAMAGED_BYTES)
             stream.seek(offset)

@@ -87,7 +87,7 @@ class Optimizer(torch.optim.Optimizer):
         self._script_schedulers = ScriptSchedulers(optimizer, self)
         self._skip_nonfinite = skip_nonfinite
         self._name = name
-        # How many modules had been wrapped when `_check_averaged` last checked.
+        # How many modules were wrapped in es.DistributedDataParallel at the last `_check_averaged`.
         self._modules_at_last_check = 0
         # The schedulers that `step()` advances, and the `last_epoch` at which it has left each.
         self._schedulers = schedulers
@@ -144,8 +144,11 @@ class Optimizer(torch.optim.Optimizer):
         return decision if loss is None else dataclasses.replace(decision, loss=loss)
 
     def _check_kind(self) -> None:
-        """Tell the engine if the job's state did not fit. That usually raises ConfigError."""
-        # This raises ConfigError if another object has since been registered under this name.
+        """Report to the engine if the job's optimizer state did not fit this optimizer.
+
+        The engine then raises ConfigError, except in the cases that `script_differs` lists.
+        """
+        # Raise ConfigError if another object has since been registered under this name.
         self._engine.live_state.check_still_registered(self._name, self._load_as_joiner)
         if self._mismatched_job_kind:
             self._engine.script_differs(
@@ -161,7 +164,7 @@ class Optimizer(torch.optim.Optimizer):
         wrapped = self._engine.modules.wrapped_so_far
         if wrapped == 0 or wrapped != self._modules_at_last_check:
             # Fed parameters are not checked, since their gradients are derived from those that a
-            # wrapped module has averaged. Without a wrapped module that cannot be so.
+            # wrapped module has averaged. Without a wrapped module, no parameter counts as fed.
             fed = self._fed.find()
             if not wrapped:
                 fed.clear()
@@ -252,7 +255,7 @@ class Optimizer(torch.optim.Optimizer):
         return f"{name_of(self._optimizer)} of {sizes} parameters{schedulers}"
 
     def _load_as_joiner(self, job_state: dict[str, Any]) -> None:
-        """Load what `_state_for_joiners` has returned, in another group or for a checkpoint."""
+        """Load a result of `_state_for_joiners`. It comes from another group or a checkpoint."""
         if job_state["kind"] != self._kind:
             # This is no error yet: the script may be about to change this optimizer, or to make a
             # new one. If the state still does not fit in `step()`, `_check_kind` reports it.

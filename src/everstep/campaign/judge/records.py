@@ -49,7 +49,7 @@ class Step(msgspec.Struct, tag=True):
     contributors: int = 0
     # The script's own number of this step, if it is known.
     number: int | None = None
-    # The part of a sharded model that the worker holds, which is its rank, or else 0.
+    # Which part of the model the worker holds: its rank if the model is sharded, and else 0.
     part: int = 0
 
 

@@ -98,8 +98,8 @@ class Reconfigurer:
         state = self._state
         self._joiners.pop(member, None)
         if cause in KNOWN_DEAD and member in state.known_members:
-            # A group is *gone* if it certainly holds no state, whether it is dead or alive. The
-            # lighthouse then does not wait for that group's state.
+            # The member's group is now *gone*: it certainly holds no state, so the lighthouse does
+            # not wait for it. A living group without state counts as gone too.
             state.note_gone(member.replica_id)
         if member in state.suspects:
             return self._add_evidence(member, cause, now)
@@ -379,7 +379,7 @@ class Reconfigurer:
         answered = [m for m in state.current.member_ids if m in reports and m not in state.suspects]
 
         def dispensability(member: MemberId) -> int:
-            """Score how easily the member can be spared. No state counts most, then leaving."""
+            """Score how easily the member can be spared. Lacking state outweighs being a leaver."""
             score = 0 if reports[member].has_state else 2
             if member in state.leaving:
                 score += 1
@@ -591,9 +591,9 @@ class Reconfigurer:
         return True
 
     def switch_joiners(self) -> list[Effect]:
-        """Send the current quorum's member list to the members that lack it.
+        """Send a Switch with the current quorum's member list to the members that lack the list.
 
-        On this Switch message, a member without state enters the quorum.
+        The Switch tells a joiner, which is a member since the adoption, to enter the quorum now.
         """
         state = self._state
         assert state.current is not None
@@ -612,9 +612,9 @@ class Reconfigurer:
         """Propose a quorum with the joiners and without the leavers (rule G5).
 
         Nothing happens if that quorum is proposed or current already. If all members want to leave
-        while others wait to join, they stay until the joiners have their state. If nobody is ready
-        in time, or the job is stopped, the next quorum is empty: all leave at the same step, and
-        the job ends.
+        while joiners wait, the members stay until the joiners have taken over the state. If no
+        joiner is ready in time, or the job is stopped, the next quorum is empty: all members leave
+        at the same step, and the job ends.
         """
         state = self._state
         current = state.current

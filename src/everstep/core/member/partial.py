@@ -20,8 +20,8 @@ import enum
 SETBACKS_MAX = 3
 # The first steps of a process are cold: they import, allocate and compile.
 COLD_STEPS = 2
-# The others wait for a partial member in every collective. So in a cold step it is *late*, and
-# steps aside, once it has computed longer than the whole members do, by more than this fraction.
+# The others wait for a partial member in every collective, so a *late* one steps aside. It is late
+# in a cold step once its computing time exceeds that of the whole members by this fraction.
 LATE_MARGIN = 0.1
 # A member that has computed for less than this is never late. Stepping aside and joining again
 # would cost the others about as much time as they lose by waiting.
@@ -49,8 +49,8 @@ class Standing(enum.IntEnum):
 class Setback(enum.IntEnum):
     """Why a group steps aside."""
 
-    # Its first steps take long. This is also used where the group has merely joined at a bad
-    # moment, because this kind never makes it stay out.
+    # Its first steps take long. Joining at a bad moment also counts as LATE, because LATE setbacks
+    # never make a group stay out.
     LATE = 0
     # Its donor could not provide the state.
     NOT_LENT = 1

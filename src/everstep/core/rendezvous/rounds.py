@@ -1,4 +1,4 @@
-"""Forms and dissolves the rounds of one rendezvous.
+"""Forms and dissolves the rounds of one rendezvous, in which the nodes of one group meet.
 
 A round is one agreement of nodes on their ranks and on their store. It goes through these stages:
 

@@ -54,7 +54,7 @@ def subfolders_among(names: Iterable[str]) -> list[str]:
 
 
 class Ownership:
-    """Tracks whether one history owns a folder. Only a group's rank 0 writes claims and logs."""
+    """Tracks whether one history owns a folder. Only a group's rank 0 claims it, or warns."""
 
     def __init__(self, storage: Storage, history: str, *, is_first_rank: bool) -> None:
         self.history = history
