@@ -311,7 +311,7 @@ class Agent:
         # A *notice* is a signal that announces a shutdown in advance (`sbatch --signal=USR1@120`).
         # Only replica groups can make use of one, since they leave at a step boundary.
         self._notice_signals = (signal.SIGUSR1,) if settings.replica_groups else ()
-        # Any handled signal has arrived, even if it was only such a notice.
+        # True once a handled signal has arrived, even if it was only a notice.
         self._was_signalled = False
         # The signals that have arrived, without the notices.
         self._received_signals: list[int] = []
@@ -346,8 +346,8 @@ class Agent:
                 now = time.monotonic()
                 self._poll_groups()
                 if isinstance(event, Closed) and self._is_world_regrouped():
-                    # The world's rendezvous has closed for a regrouping. With an exit code in the
-                    # event, the machine stops the workers and ends, instead of letting them run on.
+                    # The world's rendezvous has closed for a regrouping. Add an exit code to the
+                    # event, since without one the machine would let the workers run on.
                     self._is_regrouped = True
                     event = Closed.with_code(event.group, CODE_OK, event.reason)
                 if isinstance(event, Failure):
@@ -396,6 +396,7 @@ class Agent:
         # counts as a success, since a user who allows restarts expects failures.
         if self._groups_finished and code == CODE_DO_NOT_RESTART:
             code = CODE_OK
+        # `unsaved` says why the job's last checkpoint is missing. Such a job is no success.
         if unsaved and code == CODE_OK:
             return ExitCode.USER_CODE
         return code
@@ -788,8 +789,9 @@ class Agent:
     def _make_rendezvous(self, group: str) -> GroupRendezvous:
         """Return a group's link, not yet started. Its callbacks use the group's latest workers."""
         rendezvous = GroupRendezvous(self, group, self._target, self._queue.put)
-        # The lighthouse may have a worker killed that the job went on without (`on_fence`), ask for
-        # the state of a worker's process (`vouch`), or ask for the latest output (`show_logs`).
+        # The lighthouse can ask the agent for three things: to kill a worker that the job has left
+        # behind (`on_fence`), to report on a worker's process (`vouch`), and to send the workers'
+        # latest output (`show_logs`).
         rendezvous.on_fence = lambda worker: (
             self._workers[group].fence(worker) if group in self._workers else None
         )

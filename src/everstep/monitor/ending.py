@@ -156,8 +156,8 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> _Blame:
     if hung.waiting or hung.blamed_by is not None:
         return _Blame(hung.rank, hung.waiting)
     verdicts = {rank: waits_for_others(text) for rank, text in stacks.items()}
-    # A rank is "working" if it is anywhere but in a wait for other ranks, even if it is stuck
-    # there. It is "unknown" if it has given no stack of its main thread.
+    # A rank is "working" if it does not wait for other ranks, even if it is stuck in a data loader,
+    # for example. It is "unknown" if it has given no stack of its main thread.
     in_collective = [rank for rank, waits in verdicts.items() if waits]
     working = [rank for rank, waits in verdicts.items() if waits is False]
     unknown = [rank for rank, waits in verdicts.items() if waits is None]

@@ -151,8 +151,8 @@ def _differences(
         is_exact and isinstance(peer, TensorNode | Sharded | Mapping)
     ):
         # The two are of different kinds. Where this member has a mapping, the peer must have one
-        # too. The other case is, for example, None here and a tensor or a mapping at the peer.
-        # That counts as a difference only with `is_exact`.
+        # too. With `is_exact`, it is also a difference if the peer has a tensor or a mapping where
+        # this member has something else, such as None.
         yield f"{path} is a {type(local).__name__} here and a {_describe_peer(peer)} {peer_label}"
 
 
@@ -162,10 +162,10 @@ def _has_grown(peer: object, local: torch.Tensor) -> bool:
         return False
     if local.numel() == 0:
         return True
-    has_same_rows = len(peer.shape) == local.dim() and peer.shape[1:] == tuple(local.shape[1:])
+    has_same_row_shape = len(peer.shape) == local.dim() and peer.shape[1:] == tuple(local.shape[1:])
     # Slices are compared, because a scalar has no `shape[0]`.
     is_longer = peer.shape[:1] > tuple(local.shape[:1])
-    return has_same_rows and is_longer and peer.dtype == dtype_name(local.dtype)
+    return has_same_row_shape and is_longer and peer.dtype == dtype_name(local.dtype)
 
 
 def _describe_local(local: torch.Tensor) -> str:

@@ -105,8 +105,8 @@ class DiLoCo:
         self._alpha = alpha
         # The number of inner steps since the last average.
         self.inner_steps = 0
-        # Until the first step the script may load other weights into the module. While this is
-        # True, `_init_agreed` therefore copies the module's weights into the agreed ones again.
+        # Until the first inner step, the script may load other weights into the module. So
+        # `_init_agreed` copies the module's weights into the agreed ones while this flag is True.
         self._is_before_first_step = True
         self._local = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._agreed = torch.nn.ParameterList(
@@ -120,9 +120,9 @@ class DiLoCo:
         # The first forward pass joins the job, and takes its state over.
         start_step_hook = BeforeForward(weakref.ref(engine), self._before_forward, module)
         module.register_forward_pre_hook(start_step_hook, prepend=True)
-        # The lambdas around `state_dict` are needed. Given the bound method itself, the Manager
-        # would find its object, and check that all groups have the same weights in it. But the
-        # groups' local weights are meant to differ.
+        # The lambdas around `state_dict` hide the module and the optimizer from the Manager. Given
+        # a bound method such as `module.state_dict`, the Manager would check that the module's
+        # weights are equal in all groups. But the groups' local weights are meant to differ.
         manager.register_state_dict_fn(
             f"{name}.model", module.load_state_dict, lambda: module.state_dict()
         )
@@ -157,7 +157,10 @@ class DiLoCo:
             self._group_gradients.gather()
 
     def _before_forward(self) -> None:
-        """Begin the job's step. On the first call, also set up the averaging within this group."""
+        """Begin the job's step, unless it is under way. That step lasts until the next average.
+
+        On the first call, also set up the averaging within this group.
+        """
         self._engine.start_step()
         if self._has_looked_for_copies:
             return

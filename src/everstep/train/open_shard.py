@@ -123,7 +123,7 @@ class OpenShard:
     def take(self) -> Any:
         """Return the next batch. The shard must not have ended."""
         self._taken_count += 1
-        # Stay one batch ahead: `has_ended` is True whenever all buffered batches have been taken.
+        # Stay one batch ahead. Otherwise `has_ended` would be True before the shard's end.
         if self._taken_count == len(self._uncommitted):
             self._read_ahead()
         return self._uncommitted[self._taken_count - 1]

@@ -129,10 +129,10 @@ def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
     edits_weights = False
     for index, commit in enumerate(commits):
         first = commit.steps[0]
-        # The step that each of this commit's workers made before it, and the commits of those.
+        # The previous step of each worker in this commit, and the commits of those steps.
         previous_steps = [previous[id(step)] for step in commit.steps if id(step) in previous]
         previous_commits = [commit_by_weights[step.after] for step in previous_steps if step.counts]
-        # This is also true if there is no previous step, because all workers have just started.
+        # If all workers have just started, `previous_steps` is empty, and `is_resumed` is True.
         commit.is_resumed = all(step.after != first.before for step in previous_steps)
         if first.before in commit_by_weights:
             commit.parent = commit_by_weights[first.before]

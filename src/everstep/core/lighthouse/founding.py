@@ -166,7 +166,8 @@ class Founding:
                 continue
             if cause not in GONE_FOR_CERTAIN:
                 return []
-            # The member is dead for certain only if a new process of its group waits to join.
+            # The cause is LINK_CLOSED or SUPERSEDED. So the member's state counts as lost only if a
+            # new process of its group waits to join.
             if not restarted:
                 restarted = {joiner.replica_id: None for joiner in self._joiners}
             if member.replica_id not in restarted:
@@ -174,6 +175,7 @@ class Founding:
         # The history is kept until some group is here that could go on without it.
         if not self._joiners and not stateless and not state.strangers:
             return []
+        # Record that the members' groups hold no state. Skip strangers, since they do hold state.
         for member in state.known_members:
             if member.replica_id not in state.strangers:
                 state.note_gone(member.replica_id)
@@ -266,8 +268,8 @@ class Founding:
         lineage = genesis(state.history, start_step)
         out: list[Effect] = [state.persist()]
         source = founder if init_sync else None
-        # Switch tells the members to enter the quorum. There is no earlier member list to send a
-        # difference from, so `forms` has only the whole list.
+        # Switch tells the members to enter the quorum. It carries the member list, either whole or
+        # as a difference from a `base` quorum. A first quorum has no base, so all get it whole.
         forms = self._roster.split_by_known(first, base=None, members=first.member_ids)
         for member_list, links in forms:
             out.append(Send(Switch(first.id, member_list, lineage, source), links))

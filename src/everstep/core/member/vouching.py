@@ -26,7 +26,8 @@ from everstep.core.messages import (
 from everstep.core.recovery import merge_reports
 from everstep.core.types import NO_ROUND, FailureRound
 
-# A rank counts as silent after this time, until the lighthouse's Welcome sets a heartbeat interval.
+# A rank that is not heard for this long counts as silent. Once the lighthouse's Welcome has set a
+# heartbeat interval, that interval is the limit instead.
 SILENT_AFTER_S = 0.5
 
 
