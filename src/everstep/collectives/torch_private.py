@@ -284,7 +284,7 @@ class _MemberRankTable(Mapping[int, int]):
 
     Every rank maps to itself, so `broadcast(tensor, 2, group)` means the member with rank 2.
 
-    `dist.get_rank(group)` needs an exception. It takes this process's rank in the default group,
+    `dist.get_rank(group)` is a special case. It takes this process's rank in the default group,
     and looks that up here. Suppose each replica group is a single process. Then that rank is 0 in
     every member, and all would get the answer 0. So we recognise `get_rank` by its frame, and
     answer it with this member's rank in the group.
@@ -429,8 +429,8 @@ def _watched_rank_not_in_group(group: torch.distributed.ProcessGroup | None) -> 
 # "env://", and retries for half an hour if that store has gone. So we replace the handler, which
 # the public `register_rendezvous_handler` refuses to do.
 #
-# `TCPStore.__init__` is replaced for a while: torch's own retries to connect until its timeout, and
-# no signal ends that wait.
+# `TCPStore.__init__` is replaced for a while: the original keeps trying to connect until its
+# timeout, and no signal ends that wait.
 
 
 def default_store() -> Store:

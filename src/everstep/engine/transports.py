@@ -10,7 +10,7 @@ messages in order:
 
     both     a proof that they know the job token (an HMAC)
     donor    the size of its manifest, and then the manifest
-    joiner   for each chunk, the digest (xxh3_64) of its own copy, or zeros if that is surely wrong
+    joiner   for each chunk, the digest (xxh3_64) of its own copy, or zeros if it lacks the chunk
     donor    a byte for each chunk that says whether the chunk will be sent
     donor    each of those chunks, with its digest
 """

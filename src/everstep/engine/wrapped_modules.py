@@ -1,7 +1,7 @@
 """Keeps track of the modules that a script has wrapped in es.DistributedDataParallel.
 
 It also checks that optimizers update only weights whose gradients are averaged over the groups, and
-only after the groups have agreed on the step. They do that in a *vote* at the end of each step.
+only after the groups have agreed on the step. The groups agree by a *vote* at each step's end.
 """
 
 from collections.abc import Iterable, Iterator

@@ -166,7 +166,7 @@ class Pieces(Arrival):
         - `reusable_regions` are the `new_regions()` of an earlier `Pieces`. They are treated as our
           own tensors, so what has arrived in them need not be fetched again.
         - `must_fit`: if False, a tensor whose shape differs from ours is no error, and gets new
-          memory. A group's own cache may have grown since the group entered the quorum.
+          memory. A script's state may hold a tensor that grows from step to step, such as a cache.
         - `tracks_changes`: if True, our bytes are compared with the donor's before they are
           overwritten, to fill `changed` and `repairs`.
         """
@@ -304,17 +304,18 @@ class Pieces(Arrival):
         first. With weight decay the state depends on the weight too, so both must arrive in the
         same step. That is why they are neighbors in this order.
         """
+        # The sort is stable, and the donor has put the state before the weight (`LiveSnapshot.of`).
         return sorted(filter(self.is_bulk, range(self.chunk_count)), key=self._bundle_of)
 
     def fetched_in_whole_bundles(self) -> set[int]:
-        """Return the fetched chunks whose whole bundle has arrived.
+        """Return the fetched chunks that count as done: normally those of complete bundles.
 
         A *bundle* is a chunk of a weight, together with the chunks at the same offset in its
         optimizer state. If only some of them have arrived, the next update may make them wrong
         again (see `bulk_in_order`).
 
-        If no bundle is complete, return all fetched chunks. Without weight decay they stay valid
-        even so, because the optimizer state has arrived first.
+        If no fetched chunk is in a complete bundle, all fetched chunks count as done. Without
+        weight decay they stay valid, because the optimizer state has arrived first.
         """
         done = self.fetched | self.equal
         incomplete = {self._bundle_of(index) for index in self.wanted() if index not in done}
