@@ -141,7 +141,7 @@ class Wires:
             raise StepInterrupted(f"quorum {self.membership.quorum_id} was aborted")
 
     def open(self, host: str) -> VotePort:
-        """Listen on a free port. Send the result to all members, and then call `connect`."""
+        """Listen on a free port. The caller must send the result to all members, then `connect`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, 0), family=family, backlog=_BACKLOG)
         self._connecting = [listener]

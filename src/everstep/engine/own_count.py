@@ -1,8 +1,8 @@
 """Warns of a loop that counts its steps by itself, such as `for step in range(1000)`.
 
 Suppose that a group restarts at step 600. Its loop counts from 0 again, and so would run until step
-1600. The group is stopped when the groups that were there before it finish, at step 1000. But if
-none of those is left, it trains too many steps.
+1600. Normally the older groups finish at step 1000, and the restarted group is stopped then. But if
+no older group is left, the restarted group trains too many steps.
 
 Only the script's source shows such a loop, so this module reads the call stack and the source.
 If the source cannot be read, nothing happens. Finding the loop has just two effects: a warning is

@@ -289,8 +289,8 @@ class Presence:
         goodbye = None
         with self.changed:
             is_departing = self.replica.is_departing
-        # A group that was asked to leave has not finished the training. `error` does not always
-        # show that: with `Manager.leave_with_script` it is None even after GroupDrained.
+        # A group that was asked to leave has not finished the training. Its script ends with the
+        # exception GroupDrained, but `Manager.leave_with_script` does not pass that on as `error`.
         if is_departing:
             self.steps_file.depart()
         elif error is None:
@@ -307,8 +307,8 @@ class Presence:
                 goodbye = Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True)
         finally:
             if error is not None:
-                # Closing the connections below may make other processes fail too. The agent takes
-                # the error that was written first for the cause, so write this one now.
+                # Closing the connections below may make other processes fail too. The agent treats
+                # the earliest written error as the cause, so write this process's error now.
                 write_error(error, error.__traceback__)
             self.timekeeper.end()
             if self._client is not None:
@@ -418,7 +418,7 @@ class Presence:
                 self._log_round(line)
 
     def log_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
-        """Log it if this committed step is the first of a group that has come back."""
+        """Log that this group is back, at its first committed contribution after rejoining."""
         member = self.replica.member
         if member == self._contributed_as or member not in contributors:
             return

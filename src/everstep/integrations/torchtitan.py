@@ -429,6 +429,7 @@ class _ShardedData(ShardedLoader[int]):
             )
 
         # torchtitan has divided the data among this group's ranks, so we must not do it again.
+        # With this flag, the ShardedLoader gives each rank every batch of that rank's own loader.
         engine_of(manager).modules.share_batches = True
         self._key = f"rank {dp_rank}"
         self._groups = groups

@@ -104,8 +104,8 @@ FLAG_WARM = 4
 FLAG_JUDGED = 8
 
 # The first NAMES_MAX rows hold one section each. Once those are used up, all further sections of a
-# thread share one of the remaining rows. The very last row is a dummy: W_ROWS never includes it, so
-# the agent ignores it.
+# thread share one of the remaining rows. The very last row is a dummy for writes that the agent
+# must not see: W_ROWS never includes it.
 NAMES_MAX = 500
 ROWS_MAX = 508
 

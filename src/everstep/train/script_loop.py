@@ -26,7 +26,8 @@ class Steps:
         return max(0, self._count - self._current_step())
 
     def __iter__(self) -> Iterator[int]:
-        # `_begin_step_below` returns the job's step, whether or not it has begun that step.
+        # `_begin_step_below` begins a step, unless the job has made `count` steps already. In both
+        # cases it returns the job's step.
         step = self._begin_step_below(self._count)
         if step >= self._count > 0:
             log.warning(

@@ -69,7 +69,7 @@ class ProgressJudge:
     ) -> None:
         """`timeout_s` replaces the learned limit, and `floor_s` is the least that can be learned.
 
-        `initial_s` is the long fixed limit.
+        `initial_s` is a long fixed limit for special cases, such as a member's first steps.
         """
         self._timeout_s = timeout_s
         self._floor_s = floor_s
@@ -218,9 +218,9 @@ class ProgressJudge:
         - The member has made few steps, and may still be importing, compiling or loading its first
           batches.
         - It evaluates. The limit restarts with each forward pass in eval mode.
-        - It may have finished the training, and be saving the final model. That is possible if all
-          waiting groups have rejoined after a failure and count their own steps, because they may
-          then wait in a step beyond the job's last one (ending.py).
+        - It may have finished the training, and be saving the final model. This case applies if all
+          waiting groups have rejoined after a failure and count their own steps. Their counts have
+          restarted, so they may be waiting in a step beyond the job's last one (ending.py).
         """
         usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
         is_warming_up = beat.steps < STEPS_ENOUGH

@@ -123,7 +123,7 @@ class Follower(ReplicaState):
     def beat(self, now: float) -> RankBeat:
         """Return what this rank's training thread does, for the group's heartbeat."""
         heartbeat = self.heartbeat(now)
-        # This schedules nothing. `heartbeat` only uses it to notice that the process was paused.
+        # No beat is scheduled here. `heartbeat` uses this time only to notice a paused process.
         self._next_beat_at = now + self.beat_interval_s
         return RankBeat(
             heartbeat.activity,
@@ -213,7 +213,8 @@ class Follower(ReplicaState):
         if gets_state and has_fetched:
             self._has_to_apply = True
         if had_state and view.evictions != self.evictions:
-            # The group has lost its state. `given_in` says why the attempt is remembered.
+            # The group has lost its state. Remember the attempt, because this rank's script must
+            # still get the units that the leader's script has got (see `ReplicaState.given_in`).
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
         is_new_round = view.round != self.round
         self._copy_fields(view)
