@@ -239,7 +239,7 @@ class CatchUp:
         if pieces.fetched:
             # A weight and its optimizer state may depend on each other. If only one of them has
             # arrived in this step, the optimizer's update may spoil it again. So such chunks are
-            # normally not recorded as fetched, and the next step looks at them again.
+            # left for the next step to look at again, unless this step has fetched nothing else.
             sweep.fetched.update(map(pieces.name_of, pieces.fetched_in_whole_bundles()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
@@ -281,11 +281,10 @@ class CatchUp:
         self._add_to_report(progress, pieces)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
-            # Load the parts that differ, in a tensor or in a *plain value* such as a counter. There
-            # is one exception. Suppose that the state was exact, and no weight differs now. A plain
-            # value that has drifted apart all the same is taken to be one that each group keeps for
-            # itself. So in that case plain values are compared only in `new_parts`, which the
-            # script has registered since the entry.
+            # Load the parts that differ, in a tensor or in a *plain value* such as a counter. But
+            # if the state was exact and this check has replaced no weight, each group is assumed to
+            # keep its own plain values. They are then compared only in `new_parts`: the script has
+            # registered those since the entry, so they may still have their initial values.
             compares_all_values = not progress.was_exact or bool(pieces.repairs)
             parts_with_values = own_state.keys() if compares_all_values else self._state.new_parts
             differing = [
@@ -360,7 +359,7 @@ class CatchUp:
             )
 
     def close(self) -> None:
-        """Remove the forward hook and stop the background fetch, since the script has ended."""
+        """Stop the background fetch and remove the hook of `first_weights`, at the script's end."""
         self.first_weights.stop_watching()
         self.stop_background_fetch()
 

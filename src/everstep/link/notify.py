@@ -35,7 +35,7 @@ SEND_TIMEOUT_S = 20.0
 RETRY_PAUSES_S = (2.0, 30.0, 300.0)
 # While this many notifications wait to be sent, further ones are dropped.
 QUEUED_MAX = 20
-# Slack cuts longer messages, and Discord refuses them beyond 2000 characters. Discord's limit
+# Slack cuts longer messages, and Discord refuses them beyond 2000 characters. DISCORD_CHARS_MAX
 # leaves room for the title, which has only a short fixed text and numbers.
 BODY_CHARS_MAX = 3500
 DISCORD_CHARS_MAX = 1700

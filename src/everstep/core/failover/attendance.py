@@ -60,8 +60,8 @@ class Attendance:
         """Return the agents willing to vote: first the current voters, then others that answer.
 
         A voter that does not answer normally stays in the result until it counts as gone (GONE_S).
-        With `drop_silent` it is left out at once. It is also left out while another voter wants to
-        leave. The leaver exits sooner than GONE_S, and the voters must keep a majority without it.
+        It is left out at once with `drop_silent`, or while another voter wants to leave. The leaver
+        exits sooner than GONE_S, and the remaining voters could then lack a majority that answers.
         """
         answering = self.answering(now)
         known = [voter for voter in voters if voter in self._contacts]

@@ -183,7 +183,7 @@ class WorkerBook:
         return True
 
     def why_ended(self, workers: Sequence[str]) -> str:
-        """Return why the first of these processes ended, or "" while all of them live."""
+        """Return the cause for the lowest rank that has ended, or "" while all `workers` live."""
         for rank, worker in enumerate(workers):
             if worker in self._ended:
                 why = self._ended[worker]
@@ -478,8 +478,8 @@ class Agents:
             self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
         # If no connected agent runs the member's workers, and none has reported their end, the node
         # is probably dead. The exception is a member that only the journal names: its agent may be
-        # alive, and may have restarted it under new worker names. After a failover
-        # (`without_agent`) even such a member's node counts as dead.
+        # alive, and may have restarted it under new worker names. The exception does not hold after
+        # a failover (`without_agent`), since a failover most likely means that a node has died.
         expects_agent = self._roster.of(member) is not None or member in self._book.without_agent
         if workers and expects_agent and link is None and not self._book.why_ended(workers):
             self._report_node_lost(group)

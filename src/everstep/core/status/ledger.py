@@ -139,10 +139,10 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     def taken_over(self, spent: Spent, at: float) -> "JobTime":
         """Return the job's time for a member that loads it at `at`. `spent` is its own ledger.
 
-        The totals do not cover the gap from `until` to `at`. If the member's process is older than
-        that gap, the totals have come from a living peer, which has been waiting since `until`. The
-        gap then counts as disturbed. Otherwise the gap is added to no total, and so counts as a
-        restart of the whole job.
+        The totals do not cover the gap from `until` to `at`. If the member was already running at
+        `until`, they are taken to come from a living peer that has waited since then. The gap then
+        counts as disturbed. Otherwise the gap is added to no total, and so counts as a restart of
+        the whole job.
         """
         gap_s = at - self.until
         was_running = 0 < gap_s < spent.total_ms / 1e3

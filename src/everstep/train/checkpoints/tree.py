@@ -253,8 +253,9 @@ def _counterparts(
     """Pair each saved sharded tensor with the script's tensor at the same place in the state.
 
     This yields ((spread, shape), the script's tensor). The *spread* says how the saved tensor was
-    sharded. The key is not the tensor's name, because the script has no optimizer state yet. A
-    saved momentum has the spread and shape of its parameter, so this key finds a tensor for it too.
+    sharded. The caller looks tensors up by (spread, shape), because the script has no optimizer
+    state yet. A saved momentum would find nothing by name, but by (spread, shape) it finds its
+    parameter.
     """
     if isinstance(saved, Sharded) and isinstance(script_state, torch.Tensor):
         yield (saved.node.spread, saved.node.shape), script_state
