@@ -119,9 +119,9 @@ def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[sock
 
     By default only the receiving side is shut down. Return duplicates of the sockets.
 
-    A peer that has not learned of the abort yet may still send. If our end were closed, the peer
-    would get a reset, and its Gloo might then wait for that send until the operation's timeout. The
-    duplicates prevent this: they keep the connections open until the caller closes them.
+    The duplicates keep the connections open until the caller closes them, even if Gloo closes the
+    originals. This matters because a peer may still be sending. On a closed connection that peer
+    would get a reset, and its Gloo might then wait for the send until the operation's timeout.
 
     Listening sockets are left alone, because Gloo ends the process when its listener is shut down.
     """
@@ -142,9 +142,9 @@ def sever(sockets: Iterable[OpenSocket], how: int = socket.SHUT_RD) -> list[sock
 def knock(listener: Address, ranks: Iterable[int]) -> None:
     """Wake Gloo by connecting to our own Gloo listener, posing as peers that will never connect.
 
-    While Gloo waits for a peer to connect, there is no socket to sever. A peer that connects first
-    sends a number by which Gloo recognises it, and that number is its rank. So for each of `ranks`
-    we connect, send the rank and disconnect. Gloo concludes that this peer has died.
+    While Gloo waits for a peer to connect, there is no socket to sever. Gloo recognises a peer by
+    the first number that the peer sends, which is its rank. So for each of `ranks` we connect, send
+    the rank and disconnect. Gloo concludes that this peer has died.
     """
     for rank in ranks:
         with contextlib.suppress(OSError):

@@ -106,7 +106,7 @@ class StepWatch:
         self.on_training: Callable[[], None] | None = None
 
     def add(self, name: str, monitor_id: int, steps_file: Path) -> None:
-        """Watch a worker that is about to start. monitor/reader.py gives it its `monitor_id`."""
+        """Watch a worker that is about to start. `monitor_id` is its id in monitor/reader.py."""
         # The worker writes its step count into this shared memory.
         page = self._monitor.page_of(monitor_id)
         if not self._is_enabled or page is None:
@@ -128,7 +128,7 @@ class StepWatch:
             threading.Thread(target=self._run, name="everstep-steps", daemon=True).start()
 
     def remove(self, name: str) -> None:
-        """Stop watching a worker. This must not block: the report of its exit waits for it."""
+        """Stop watching a worker. This must not block, or the worker's exit is reported late."""
         rank = self._ranks.get(name)
         if rank is None:
             return

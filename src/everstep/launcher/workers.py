@@ -83,8 +83,8 @@ class GroupWorkers:
     one that could not be started.
 
     A worker that raises an exception writes it to its *error file*. So if that file exists, the
-    worker is exiting already. It then gets no signal for `shutdown_timeout_s`, so that it can
-    print, flush and clean up.
+    worker is exiting already. It then has `shutdown_timeout_s` to print, flush and clean up, and
+    gets no signal in that time.
     """
 
     def __init__(

@@ -9,7 +9,7 @@ The manifest's `tree` is the state's nested containers and plain values, encoded
 containers other than dict and list, large and complex numbers, and numpy values.
 
 `build` turns the tree back into a state. `decode` reads a manifest that a peer has sent, and trusts
-nothing: `build` accepts any manifest that it returns, and every tensor lies inside its region.
+nothing. It checks that the tree can be built, and that every tensor lies inside its region.
 """
 
 import bisect

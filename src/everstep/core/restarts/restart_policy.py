@@ -152,7 +152,7 @@ class _Group(msgspec.Struct):
     steps: int = 0
     reached: int = 0
     is_killed: bool = False
-    # A worker has ended because the group was drained or sent away.
+    # A worker has ended before the training was done: the group was drained, or had left the job.
     has_departed: bool = False
 
     # The number of the first start that has trained, or 0. A start has trained if it has committed
@@ -225,7 +225,7 @@ class RestartMachine:
         elif isinstance(event, JobGoesOn):
             self._budget.job_goes_on()
         elif isinstance(event, JobFinished):
-            # Under a fixed `--max-restarts`, a group that pauses starts again all the same.
+            # Only `--max-restarts auto` ends the paused groups. With a number, they start again.
             self._ends_paused_groups = self._config.budget.is_automatic
         # Events may still come for a group that this node has moved away from. They are ignored.
         elif event.group in self._groups:

@@ -80,8 +80,9 @@ def _figures(summary: Summary) -> list[str]:
 def _goodput(summary: Summary) -> str:
     """Format the *goodput*: the share of the job's time that went into training.
 
-    The lost time is also given as a duration, since a few seconds weigh much in a young job. An
-    example is `goodput 90.0%: 4 s of 40 s lost to failures and waits 10.0%`.
+    The lost time is also given as a duration, since a few seconds weigh much in a young job. Each
+    cause of lost time follows with its share. With the single cause "failures and waits", the text
+    is `goodput 90.0%: 4 s of 40 s lost to failures and waits 10.0%`.
     """
     lost = [
         f"{why} {100 * part:.1f}%"
