@@ -86,8 +86,9 @@ class Access:
         store_host, _ = store
         if is_this_host(store_host):
             return meeting
-        # This node has rank 0, but the store's address names another machine: the node 0 that this
-        # one has replaced. That dead machine must not become the workers' MASTER_ADDR.
+        # Only node 0 has a `store` in its settings. Here the address names another machine: the
+        # former node 0, which this node has replaced. That dead machine must not become the
+        # workers' MASTER_ADDR.
         return dataclasses.replace(meeting, store=None)
 
     def open(self) -> None:

@@ -29,8 +29,8 @@ PROBE_BYTES = 4096
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 DISK_BROKEN_ERRNOS = (errno.EIO, errno.EROFS)
 
-# With a larger skew between the two clocks, the finding recommends a remedy. The lighthouse's time
-# comes from HTTP's Date header, which has only whole seconds, so one second here allows for that.
+# If this machine's clock and the lighthouse's differ by more, the finding recommends a remedy. The
+# limit includes one second for rounding: the lighthouse's HTTP Date header has only whole seconds.
 CLOCK_SKEW_TOLERATED_S = 3.0
 # A larger skew is fatal, since it also affects certificate checks and file timestamps. It makes
 # `everstep doctor` fail, but an agent never excludes its node for it (health_verdict.py).

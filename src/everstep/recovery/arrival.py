@@ -56,8 +56,8 @@ class Arrival:
     donor's manifest. For each chunk it writes the bytes into `chunk(index)`, and calls `landed`.
     Then it takes the `state`.
 
-    The states of two donors differ in some bytes, since each has its own random number generators.
-    So the bytes may come from any donor, but all digests must come from the donor of the manifest.
+    The bytes may come from any donor, but all digests must come from the donor of the manifest.
+    That is because two donors differ in some bytes: each has its own random number generators.
 
     This class has no lock. Several threads may call `chunk`, `filled` and `own_digest` at once, for
     different chunks. All other calls must come from one thread at a time.

@@ -38,8 +38,9 @@ STEPS_MAX = 1 << 48
 def engine_of(manager: "Manager", call: str = "") -> Engine:
     """Return the engine behind a Manager. Raises ConfigError if `manager` is not a Manager.
 
-    That mistake is easy to make, since torch's classes of the same names take no Manager. `call` is
-    the name of the class that the script is constructing, such as "Optimizer", for the message.
+    That mistake is easy to make: `es.DistributedSampler`, for example, takes the Manager first, and
+    torch's class of that name takes none. `call` is for the error message. It names the class that
+    the script is constructing.
     """
     given: object = manager
     if not isinstance(given, Manager):

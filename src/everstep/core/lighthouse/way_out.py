@@ -146,8 +146,8 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
 
 def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
-    # The quorum's own state has no names if each of its members shares its name with a stranger.
-    # `everstep keep` would take such a name to mean the stranger, so no command is offered.
+    # For the quorum's own state, `groups` leaves out each name that a stranger has too, since
+    # `everstep keep` would pick the stranger. If no name is left, no command is offered.
     if not rival.groups:
         return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"

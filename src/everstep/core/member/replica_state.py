@@ -159,8 +159,8 @@ class ReplicaState:
         # For how many steps it has put off a proposal with joiners, because its script was in the
         # middle of an iteration (T4b).
         self._joiners_waited_steps = 0
-        # The newest quorums that it has heard of, entered or only proposed. The lighthouse sends a
-        # new member list as a difference from one of these.
+        # The newest quorums that it has heard of, including those that were only proposed. The
+        # lighthouse sends a new member list as a difference from one of these.
         self._known_quorums: dict[QuorumId, Quorum] = BoundedDict(LISTS_KEPT_MAX)
         # The last quorum that it has left. Its collectives are aborted, so it cannot be re-entered.
         self._left_quorum: QuorumId | None = None
@@ -425,9 +425,10 @@ class ReplicaState:
 
     @property
     def awaits_plan(self) -> bool:
-        """Whether the recovery plan is still to come, once all ranks are through the barrier.
+        """Whether the recovery plan is still to come.
 
-        This is False after a failure, and once the group has left, since no plan comes then.
+        The plan comes when all ranks of this group are through the barrier. After a failure, or
+        once the group has left, no plan comes, so this is False.
         """
         is_undecided = self.plan is None and not self.is_settled and not self.is_in_doubt
         return is_undecided and self.quorum is not None and not self.is_frozen and not self.has_left
