@@ -63,8 +63,8 @@ class Contribution:
 _INT64 = "q"
 _TYPE_CODES = {torch.float32: "f", torch.float64: "d", torch.int64: _INT64}
 _COLUMNS = len(dataclasses.fields(Contribution))
-# The indices of three fields of Contribution, which are the matrix's columns. The columns from
-# _SLOTS on describe how much a member has drawn.
+# The matrix has a column for each field of Contribution. These are the indices of three columns.
+# The columns from _SLOTS on describe how much a member has drawn.
 _SLOT = 1
 _SLOTS = 2
 _WEIGHT = 5
@@ -125,8 +125,8 @@ class Contributions(Mapping[MemberId, Contribution]):
 
         `shards` is the number of ranks in each group that draw samples. Each of them has a slot,
         but a header has rows for only one rank of each group. With 3 groups of 2 such ranks there
-        are 6 slots: the header of the ranks 0 has the slots 0, 2, 4, and that of the ranks 1 has
-        1, 3, 5.
+        are 6 slots. Rank 0 of every group sees a header with the slots 0, 2, 4. Rank 1 sees a
+        header with the slots 1, 3, 5.
         """
         if shards not in self._common:
             self._common[shards] = self._find_common(shards) if self._members else None

@@ -40,7 +40,7 @@ def parameters_in_order(module: torch.nn.Module) -> list[torch.nn.Parameter]:
 
     Without FSDP2 this is the order of `module.parameters()`. FSDP2 finishes all gradients of a
     sharded module together, when the backward pass leaves it. The pass leaves the outermost module
-    last. So that module's parameters are listed first, even those of an output layer.
+    last. That module's parameters are therefore listed first, even those of an output layer.
     """
     # Here a unit is the parameters that one FSDP2 module reduces together. The first list takes the
     # parameters that are outside of all FSDP2 modules.
@@ -114,9 +114,11 @@ def redistribute_gradient(parameter: torch.Tensor) -> None:
     """Give a DTensor's gradient the placements that its parameter has.
 
     With tensor parallelism a gradient may be `Partial`: each rank holds one term of a sum, which
-    the optimizer would add up later. But a group that has not used the parameter receives the
-    average in a new `.grad`, which has the parameter's placements. All groups must read the average
-    alike, so the terms are added here, before it. This is a collective among the group's ranks.
+    the optimizer would add up later. This function adds the terms now, before the gradient is
+    averaged over the groups. That takes a collective among the group's ranks.
+
+    The reason is that the average must have the same placements in all groups. A group that has not
+    used the parameter receives the average in a new `.grad`, which has the parameter's placements.
     """
     gradient = parameter.grad
     if gradient is None or not is_sharded(gradient):

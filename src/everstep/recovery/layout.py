@@ -90,7 +90,7 @@ def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]
 
 
 class _CheckOnly(dict[str, torch.Tensor]):
-    """Collects the tensors for `check_travels`. This type makes `_packed_array` skip its copy."""
+    """The `tensors` of `check_travels`. Given this type, `_packed_array` copies no array."""
 
 
 def check_travels(state: Mapping[str, object]) -> None:

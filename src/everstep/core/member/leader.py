@@ -260,7 +260,7 @@ class Leader(Replica):
                 runs_along = all(report.runs_along for report in reports.values())
                 return super().receive(ReadyToJoin(runs_along=runs_along), now)
             case BarrierEnded():
-                # Only the leader's own report has the members' claims about their state.
+                # Use the leader's own report, since the followers send theirs with empty `claims`.
                 return super().receive(reports[LEADER_RANK], now)
             case StateRecovered() if self.lineage is None:
                 # If replica.py accepts the event, it sets the lineage, and every rank must then

@@ -92,7 +92,7 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     failures_max: int = 0
     # Suppose that two Slurm jobs start nodes for one training. Each numbers its nodes from 0, so
     # two nodes pick group 0, and group 1 stays empty. With `any_group`, a node whose group is full
-    # may therefore also go to an empty group whose number is below this one.
+    # may therefore also go to an empty group whose number is below `groups_to_choose_from`.
     groups_to_choose_from: int = 0
     # How `everstep run` has started the group. Other agents leave this None.
     launched: Launched | None = None

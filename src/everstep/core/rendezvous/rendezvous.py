@@ -157,8 +157,8 @@ class RendezvousMachine:
             if self._exclusions.admit(event.node):
                 out.append(Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node)))
         elif isinstance(event, StopSeating):
-            # The seats remember a stop, and tell it to every node that comes later. If no node is
-            # here now, that would stop the job's next run, so the event is then ignored.
+            # Ignore the stop if no node is here. The seats would remember it, and would stop the
+            # nodes of the job's next run.
             if self.is_seating:
                 assert self._seats is not None
                 out += self._seats.end(event.why, is_stopped=True)
