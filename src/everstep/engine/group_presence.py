@@ -90,7 +90,8 @@ class RankPresence(Presence):
 
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
-    # The address and key of the leader's `_siblings_store`, as a follower has read them last.
+    # The leader hosts a store through which the ranks exchange values. A follower keeps that
+    # store's address and key here.
     _siblings_store_access: tuple[str, bytes]
 
     def __init__(self, settings: ManagerSettings, config: ReplicaConfig, host: str | None) -> None:
@@ -272,7 +273,7 @@ class LeaderPresence(RankPresence):
         self._siblings_store = HostedStore(self._own_host(), self._auth_key(secret))
         store = self._siblings_store.address
         self._connect_siblings(store, self._auth_key(secret))
-        # The secret is published in the store, so only a process that can read it may connect.
+        # Only a process that can read `_store_of_ranks` learns the secret, and so can connect.
         self._store_of_ranks.set(self._leader_entry, f"{address} {secret} {store}")
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + STARTUP_MARGIN_S)
         if missing:

@@ -18,8 +18,8 @@ WINDOW_NS = 60_000_000_000
 NO_THRESHOLD = -1
 
 # A callback that writes three values into the memory shared with the agent: the count, the longest
-# interval, and whether this process has finished its warm-up. During the warm-up, the first two can
-# only come from an earlier process (see `Track.seed`).
+# interval, and whether this process has finished its warm-up. During the warm-up, the count and the
+# longest interval can only come from an earlier process (see `Track.seed`).
 Publish = Callable[[int, int, bool], None]
 
 
@@ -45,7 +45,8 @@ class Track:
         self._peak_at = 0
         # The length of the longest interval after fading.
         self._longest_ns = 0
-        # The longest interval of the warm-up. It is used only until a later interval is recorded.
+        # The longest interval of the warm-up. `observed` reports it while there is no other, so
+        # that a script can calculate its own timeouts early (monitor/client.py).
         self._warm_up_ns = 0
 
     def note(self, number: int, duration_ns: int, now: int) -> tuple[int, int]:

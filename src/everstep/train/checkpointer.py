@@ -378,8 +378,8 @@ class Checkpointer(Checkpoints):
     @property
     def _should_save_again(self) -> bool:
         """Whether the last step has had only a periodic save, which has failed."""
-        # Several ranks could not decide alike. Only rank 0 knows whether a save was completed, and
-        # it cannot tell the others, since the group may have left the job by now.
+        # A group of several ranks never saves again. Only rank 0 knows whether a save was
+        # completed, and it cannot tell the others, since the group may have left the job by now.
         if self._ranks > 1 or self._step_to_save is None or self._latest_save is None:
             return False
         save = self._latest_save
@@ -466,8 +466,8 @@ def _check_duration(name: str, value: object, maximum: float) -> None:
 def _not_a_hang() -> Iterator[None]:
     """Tell the rank monitor that the block has its own timeout, and must not count as a hang."""
     # The rank monitor is the part of the agent that detects hangs, and `here` reports this
-    # process's progress to it. Normally it learns how long each *section* of the code may take.
-    # `is_judged` exempts this section from such a limit.
+    # process's progress to it. Normally the monitor learns a time limit for each *section* of the
+    # code. `is_judged` says that other code enforces a timeout here, so no learned limit applies.
     here.describe(SECTION, is_judged=True)
     try:
         with here.section(SECTION):

@@ -154,9 +154,9 @@ class DistributedDataParallel(torch.nn.Module):
     def _load(self, state: dict[str, Any]) -> None:
         """Load the job's state, which comes from another group or a checkpoint, into the module.
 
-        The keys may differ, because the job's script has changed its module during training, and
-        this group's script has not reached that change yet. Nothing is loaded if the module has a
-        key that `state` lacks. Keys that only `state` has are loaded later.
+        A script may change its module during training. If this group has not reached such a change
+        yet, the module's keys may differ from those of `state`. Nothing is loaded if the module has
+        a key that `state` lacks. Keys that only `state` has are loaded later.
         """
         local_state = self._save_state()
         has_missing_keys = bool(local_state.keys() - state)

@@ -69,7 +69,7 @@ class Peer(msgspec.Struct):
     has_said_goodbye: bool = False
     # The process has the training state, as its last Hello or Ready or a later heartbeat shows.
     holds_state: bool = False
-    # The group has left the quorum after a failed try to join, and is not ready for another one.
+    # The group has stepped aside as a partial member, and is not ready to join again.
     # Such a group must not be proposed. Each Hello, Ready and heartbeat updates this flag.
     is_away: bool = False
     # The agents were asked whether these workers are alive (VouchFor), and have not confirmed it.
@@ -362,7 +362,7 @@ class JobState:
         self.left_out: dict[MemberId, Cause] = {}
         self.how_others_went_on = ""  # after the last Grant, for logs
         self.failures = 0
-        # The cache of `known_members`. Its key, `_cache_key`, has the ids of the quorums in it.
+        # The cache of `known_members`. Its key is the ids of the current quorum and the proposals.
         self._cache_key: tuple[QuorumId | None, ...] = (None,)
         self._cached_members: dict[MemberId, Member] = {}
         self._cached_incarnations: dict[str, list[MemberId]] = {}
@@ -603,7 +603,7 @@ class JobState:
         self.leaving.clear()
 
     def evict(self, member: MemberId) -> None:
-        """Note that this incarnation, and every earlier one of its group, may never return."""
+        """Bar this incarnation, and every earlier one of its group, from returning."""
         name = member.replica_id
         self.evicted[name] = max(member.incarnation, self.evicted.get(name, 0))
 
