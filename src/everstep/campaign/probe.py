@@ -184,7 +184,8 @@ class Probe:
         )
         self._write(step)
         # All workers should save at the same steps. If the step's number is unknown, the digest
-        # stands in for it: it is equal on all workers, and on average picks steps equally often.
+        # stands in for it. The digest is equal on all workers, and on average one digest in
+        # SAVE_WEIGHTS_EVERY passes the test below.
         number = step.number or int(step.after, 16)
         is_due = number % SAVE_WEIGHTS_EVERY == 0 or self._read_order() == "keep"
         if is_due and self._keeps_weights and step.counts and not is_sharded:

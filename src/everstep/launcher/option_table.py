@@ -131,9 +131,9 @@ def option(kind: Kind[T], purpose: str, *, default: None = None, **details: Any)
 def option(kind: Kind[Any], purpose: str, *, default: str | None = None, **details: Any) -> Any:
     """Declare an option. `details` are further fields of Option.
 
-    This returns an Option, which becomes the class attribute. ParsedOptions (options.py) hides that
-    with an instance attribute, the parsed value. As with `dataclasses.field`, the overloads show
-    the type checker the type of that value.
+    This returns an Option, which becomes an attribute of one of the classes below. Their subclass
+    ParsedOptions (options.py) stores the parsed value in an instance attribute of the same name. As
+    with `dataclasses.field`, the overloads show the type checker the type of that value.
     """
     return Option(kind=kind, help=purpose, default=default, **details)
 

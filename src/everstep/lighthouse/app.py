@@ -181,8 +181,8 @@ class Lighthouse:
         `doors` returns each agent's HOST:PORT, beginning with the agent that runs this lighthouse.
         """
         self.address = doors()[0]
-        # Each job has a state machine. A Successor gives up on absent members sooner than the usual
-        # one, since a failover most likely means that a node has died.
+        # Under failover, each job's state machine is a Successor. That class gives up on absent
+        # members sooner, since a failover most likely means that a node has died.
         new_machine = functools.partial(make_machine, address=self.address, kind=Successor)
         async with self._exit_stack:
             yield protocol_factory(await self._build_app(state, new_machine, doors))
@@ -212,8 +212,8 @@ class Lighthouse:
         """Build the aiohttp app, and register the shutdown of its parts.
 
         The exit stack runs in reverse, so at shutdown the jobs' state machines stop before the
-        links are cut. Otherwise the machines would see every link close, as if all members were
-        lost. This way the journals stay as a crash of the lighthouse would leave them.
+        links are cut. The journals then stay as a crash of the lighthouse would leave them. If the
+        links were cut first, it would look to the machines as if all members were lost.
         """
         token = self._settings.token
         exit_stack = self._exit_stack

@@ -1,8 +1,8 @@
 """Picks a *donor*: a member from which a group can fetch the state before it joins the quorum.
 
-The answer is only advice, and the lighthouse does not store it. The group keeps asking during the
-transfer, so that it does not wait for a donor that has stopped training. This is rule P7 of
-docs/protocol.md.
+The answer is only advice, and the lighthouse does not store it (rule P7 of docs/protocol.md). The
+group keeps asking during the transfer, and gives the transfer up if the answer changes. So the
+group does not wait for a donor that has stopped training.
 """
 
 import hashlib

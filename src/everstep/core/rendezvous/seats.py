@@ -76,8 +76,8 @@ class Seats:
 
         The training is complete, unless `is_stopped` says that an operator has ended it.
         """
-        # `was_spare` makes an agent that is still waiting to start its workers exit with 0. So all
-        # nodes get it, also those that have a seat.
+        # With `was_spare`, an agent that still waits to start its workers exits with 0. A node with
+        # a seat may be waiting too, so the flag is set for all nodes.
         self._end = self._end or RendezvousClosed(why, was_spare=True, is_stopped=is_stopped)
         links = self._roster.links([*self._seat_of, *self._barrier.clear()])
         return [SendToNodes(self._end, links)]

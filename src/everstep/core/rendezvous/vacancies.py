@@ -35,8 +35,9 @@ class Vacancies:
     def open_unused(self, groups: int, nodes: int, now: float) -> None:
         """Record that each unused group from "0" to `groups - 1` lacks `nodes` nodes.
 
-        Two jobs of a scheduler both number their nodes from 0, so both may send a node to group
-        "0", and none to group "1". The vacancy lets one of the two nodes move there.
+        Suppose that two Slurm jobs each start one node for the same training. Each Slurm job
+        numbers its nodes from 0, so both nodes pick group "0". A vacancy in the unused group "1"
+        lets one of them move there.
         """
         for name in map(str, range(min(groups, NODES_MAX))):
             if name not in self._in_use and name not in self._by_group:

@@ -210,7 +210,7 @@ class Chronicle:
         return record
 
     def _quorum_changed(self, event: JobEvent) -> None:
-        """Note that the groups that have joined now train, and when failed ones were left out."""
+        """Mark joined groups as training. Record the step at which failed groups were left out."""
         for member in event.joined:
             self._note_training(_group_of(member), event.at)
         if len(event.joined) == NAMES_MAX:
@@ -279,7 +279,7 @@ class Chronicle:
         record.host = event.node or record.host
         record.restarts = event.restarts
         record.restarts_max = event.restarts_max
-        # In any other state the group is on its way back already.
+        # Unless the group is in one of these three states, it is on its way back already.
         if record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING):
             state = GroupState.RESTARTING if event.is_restarted else GroupState.FAILED
             record.enter(state, event.at, event.evidence)
