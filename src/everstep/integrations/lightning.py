@@ -161,7 +161,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             self._check_devices(self._manager)
             if "global_step" in self._checkpoint:
                 step = self._checkpoint["global_step"]
-                # The checkpoint lacks `batches_committed`, so count one group for each step.
+                # `batches_committed` counts one batch for each group in each step. The checkpoint
+                # lacks that number, so count as if a single group had made all the steps.
                 self._manager.load_state_dict({"step": step, "batches_committed": step})
             # The engine will call `open`, `step_committed` and `end`, as it does on a Checkpointer.
             engine_of(self._manager).set_checkpoints(self)
@@ -401,8 +402,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
 
-        Lightning itself would write nothing then. This runs within `teardown`, so `save_checkpoint`
-        no longer involves the other groups, and writes only in the main process.
+        Lightning itself would write nothing then. The engine calls this method from `teardown`,
+        which has already cleared `_has_joined`. So `save_checkpoint` does not involve the other
+        groups, and writes only in the main process.
         """
         callback = self._trainer.checkpoint_callback
         # `state` is None if other groups continue the job, or this group's state is incomplete.

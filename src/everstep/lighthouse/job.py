@@ -38,14 +38,14 @@ from everstep.link.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 WRITE_RETRY_S = 0.5
-# A newly started lighthouse waits for the members in its journal to reconnect. For a member that
-# the others report as gone it waits only briefly, but longer than a member's pause between two
-# tries. With standby lighthouses those pauses are shorter (link/client.py), so this time suffices.
+# How long a newly started lighthouse waits for a member that the others report as gone, if there
+# are standby lighthouses. The wait must outlast a member's pause between two tries to reconnect.
+# With standbys that pause is shorter (link/client.py), so the wait is shorter than the default.
 GONE_RETURN_WITH_STANDBYS_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
 # A quorum id must never be used twice, even if a restarted lighthouse has an outdated journal. So
-# the id begins with a number, its *epoch*, which a restart raises above the number of seconds since
-# this Unix time.
+# the id begins with an *epoch*, a number that grows with the clock. A restarted lighthouse counts
+# the seconds since START_OF_2026 (a Unix time), and takes an epoch above that count.
 START_OF_2026 = 1_767_225_600
 # Those seconds are capped, so that a clock that is far ahead leaves room for later epochs.
 CLOCK_EPOCH_MAX = 1 << 30
