@@ -339,8 +339,8 @@ class NcclWork:
         work = self._work
         if work is None:
             return True
-        # Another thread may be aborting the group, so the order of the reads matters. This one
-        # comes first: if the abort is over already, `_is_valid` can no longer change.
+        # Another thread may be aborting the group, so `abort_done` must be read before `_is_valid`.
+        # If the abort is over already, `_is_valid` can no longer change.
         was_aborted = group.abort_done.is_set()
         if self._has_ended_on_gpu():
             # A group is condemned before it is aborted. If it is still not condemned now, after the
@@ -348,7 +348,7 @@ class NcclWork:
             if not group.is_condemned:
                 self._is_valid = True
             # In a condemned group, the operation may still have ended before NCCL's abort began.
-            # `_abort` then marks it valid. So the result is invalid only once the abort is over.
+            # `_abort` then marks it valid. So until the abort is over, the outcome is unknown.
             if self._is_valid or was_aborted:
                 self._work = None
                 group.forget(self)
@@ -506,9 +506,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
     def _build(self) -> None:
         """Make the communicator, and check it with a first reduction.
 
-        If a member stops answering while NCCL connects, the call may block and cannot be
-        interrupted. This helper thread then stays blocked for `timeout_s` (before torch 2.15, for
-        TORCH_NCCL_NONBLOCKING_TIMEOUT).
+        This runs on a helper thread. If a member stops answering while NCCL connects, the thread
+        may block in NCCL, where it cannot be interrupted. It then stays blocked for `timeout_s`
+        (before torch 2.15, for TORCH_NCCL_NONBLOCKING_TIMEOUT).
         """
         me = self.membership
         gpu = self._gpu

@@ -8,9 +8,11 @@ the agent's page, if there is an agent (`attach`). A forked child, such as a Dat
 back to a private page, so that its activity cannot hide a hang of its parent.
 
 A heartbeat, or the start or end of a section, is a write of one 64-bit word. That is atomic, and so
-needs no lock. A signal handler that raises cannot leave an update half done either. CPython runs
-handlers only at calls and in loops. So the methods that run in every step call the clock first, and
-then change the page and their own fields by plain assignments.
+needs no lock.
+
+A signal handler that raises must not leave the page and this process's fields half updated. CPython
+runs handlers only at calls and in loops. So the methods that run in every step call the clock
+first, and then change the page and their own fields by plain assignments.
 """
 
 import functools

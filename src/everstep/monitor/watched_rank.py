@@ -30,7 +30,7 @@ class WatchedRank:
     """One rank, from `Monitor.add_rank` to `Monitor.remove_rank`."""
 
     process: Watched
-    # This file holds the rank's page, and the rank appends its stacks to it.
+    # The descriptor of the file that holds the rank's page. The rank appends its stacks there.
     page_fd: int
     reader: PageReader
     # If the rank hangs, the report with its stacks is written here.
