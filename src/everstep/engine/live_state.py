@@ -156,9 +156,9 @@ class LiveState:
         self.is_from_checkpoint = False
         # Why the state could not be lent last time. The same reason is not logged again.
         self._last_refusal = ""
-        # `load_late` loads whole parts. These are for single entries that a wrapped module does not
-        # have yet, such as a buffer that its first forward pass registers. The module's Reducer
-        # fills them in. The keys are the names of the modules' parts.
+        # The received values for single entries that a wrapped module does not have yet, such as a
+        # buffer that its first forward pass registers. The module's Reducer loads these values, not
+        # `load_late`. Each key is the name under which a module is registered.
         self.late_entries: dict[str, LateEntries] = {}
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:

@@ -230,6 +230,10 @@ class SharedBuffers:
             )
 
     def step_decided(self, keeps_buffers: bool) -> None:
+        """End the step, and roll the buffers back unless `keeps_buffers` is True.
+
+        It is True if the step has committed, or if the script itself has skipped the update.
+        """
         step = self._step
         self._step = _Step()
         if keeps_buffers:

@@ -169,8 +169,8 @@ class Orders:
         # If the job is stalled when it is first stopped, keep that fact for the status.
         if not self.book.is_stopped:
             self.book.last_stall = stall_of_members(status)
-        # `is_stopped` says that the connected agents were stopped, and holds until the job is
-        # started again with new agents. If no agent is connected, there is none that it applies to.
+        # The job counts as stopped only if an agent is connected to get the order. `is_stopped`
+        # then stays True until the job is started again with new agents.
         has_agents = bool(self.book.groups())
         self.book.is_stopped = has_agents
         holders = {*members, *_strangers(status)}
@@ -179,7 +179,7 @@ class Orders:
         are_saving = status["ended"]
         for name in self.book.groups():
             # A plain script has no Manager, so it will not end by itself. Agents report a step only
-            # for such scripts. The workers of a job without replica groups are treated the same.
+            # for such scripts. A job without replica groups also counts as a plain script.
             is_plain_script = status["agents"]["groups"][name]["step"] is not None or not name
             if is_plain_script:
                 order = Order(OrderKind.END, name, STOPPED)
@@ -196,9 +196,9 @@ class Orders:
         script never notices that the job is over, and its agent would wait for it forever.
         """
         self._cancel_timers()
-        # The timer must fire within `grace_s` of the request to leave. Of 20 s, the leaving groups
-        # may have spent 16 s (PATIENT_SHARE) waiting for the new group before the job ended. That
-        # leaves 4 s, and the timer fires after half of those.
+        # The timer must fire within `grace_s` after the other groups were asked to leave. Suppose
+        # `grace_s` is 20 s. Those groups may have waited 16 s (PATIENT_SHARE) for the new group
+        # before the job ended. That leaves 4 s, and the timer fires after half of that time.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             grace_left_s / 2, self._end_outsiders, get_status

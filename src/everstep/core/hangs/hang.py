@@ -16,8 +16,9 @@ These are the rules:
 R1  The initial limit runs from the start of the process to its first heartbeat or section. It
     covers imports, joining and loading.
 R2  Heartbeats, sections and the time outside of sections are judged independently, each from the
-    rank's first use of it. A section may hold a long validation without heartbeats, which was never
-    seen before. So a learned heartbeat limit is suspended during a section, and restarts after it.
+    rank's first use of it. A learned heartbeat limit is suspended during a section, and restarts
+    after it. Otherwise the script's first long validation without heartbeats would count as a hang,
+    even within a section.
 R3  Every open section of every thread counts, nested or not. "Outside" means that the training
     thread is in no section.
 R4  A stopped process (state T) has a limit of its own. So has an uninterruptible one (state D)
@@ -184,7 +185,7 @@ class Hung(Finding, frozen=True):
     # The ranks that wait for the hung one, each with the section in which it waits.
     waiting: tuple[tuple[int, str], ...] = ()
     # A rank without a limit of its own is judged by the limit of a rank that waits for it (R5).
-    # Then this is that waiting rank, and `clock` is the waiting rank's too.
+    # In that case `blamed_by` is the waiting rank, and `clock` belongs to the waiting rank.
     blamed_by: int | None = None
 
 
@@ -319,7 +320,7 @@ class HangJudge:
         if (heartbeat_since := self._heartbeat_since(view)) is not None:
             add(Mechanism.HEARTBEAT, heartbeat_since, self.limits.limit(HEARTBEAT))
         for section in view.sections:
-            # Such a section is timed here only if its limit was given or calculated.
+            # If another component judges the section, only a given or calculated limit applies.
             if section.is_judged and self.limits.is_left_to_learning(section.name):
                 continue
             limit_s = self.limits.limit(section.name, section.is_mixed or section.is_cold)

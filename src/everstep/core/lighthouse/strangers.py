@@ -23,6 +23,8 @@ state of the lighthouse's current quorum:
 States are compared by their *branch*, the sequence of quorums that led to them (core/branches.py).
 `a.continues(b)` means that state a is b, or descends from it. JobState's `served` is the branch of
 the current quorum, and `issued` that of all quorums and proposals that the record has issued.
+
+A group is *missed* if the job waits for it, because it may hold state (JobState's `missed`).
 """
 
 import msgspec
@@ -118,8 +120,8 @@ class Strangers:
             state.stop_missing(name)
             return self._refuse_obsolete(hello)
         out = self._drop_record_if_outdated(hello, branch, now)
-        # A member keeps its place. Any other process is passed on only because a member has its
-        # state, or a later step of it. admission.py then evicts it, and it joins again.
+        # A member keeps its place. Any other process gets through here only if a member has the
+        # same state, or a later step of it. admission.py evicts that process, which joins again.
         if state.current is not None and (is_member or self._is_held_by_member(branch)):
             state.stop_missing(name)
             return None, out
@@ -355,8 +357,8 @@ class Strangers:
         """Return the branch whose last quorum can be adopted now, or None and the reason."""
         state = self._state
         strangers = list(state.strangers.values())
-        # If the record has a quorum, only a state that this quorum does not continue may replace
-        # it, and only after all its members have failed to reconnect in time.
+        # Strangers may replace the served state only if it does not descend from their state. And
+        # all members in the record must first have failed to reconnect in time.
         if state.served is not None:
             if choice := self.choice(now):
                 return None, choice
@@ -407,8 +409,9 @@ class Strangers:
     def _is_complete(self, quorum: Quorum, branch: Branch, now: float) -> bool:
         """Return whether every member of the quorum is here as a stranger, or gone for certain.
 
-        A majority is not enough, because a missing member may have gone on alone, and hold a newer
-        state. The first such member's group is added to `state.missed`, and the check stops there.
+        A majority is not enough, because an absent member may have gone on alone, and hold a newer
+        state. The check stops at the first member that is neither here nor gone, and adds that
+        member's group to `state.missed`.
         """
         state = self._state
         for member in quorum.member_ids:
@@ -495,7 +498,10 @@ class Strangers:
         return [*sends, Log("two states", {"why": choice})]
 
     def can_keep(self, group: str, now: float) -> bool:
-        """Return whether this group holds one of the rival states."""
+        """Return whether this group holds one of the rival states.
+
+        If the group is a stranger, its quorum must also be known, since `keep` adopts that quorum.
+        """
         if not any(group in rival.groups for rival in self.rivals(now)):
             return False
         stranger = self._state.strangers.get(group)
@@ -516,7 +522,7 @@ class Strangers:
         assert kept is not None
         for stranger in state.strangers.values():
             if not kept.continues(stranger.branch) and not stranger.branch.continues(kept):
-                # The rival may adopt a proposal before its next Hello, so that id is marked too.
+                # Mark the proposal's id too: the rival may adopt a proposal before its next Hello.
                 newest = stranger.hello.report.newest or stranger.branch.newest
                 state.mark_obsolete(msgspec.structs.replace(stranger.branch, newest=newest))
         out: list[Effect] = [Log("state chosen", {"group": group, "history": kept.history})]
