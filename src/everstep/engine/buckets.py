@@ -31,8 +31,8 @@ BUCKET_BYTES = 25 << 20
 # If the remaining parameters are smaller than this, they go into the current bucket even if it is
 # full. One more reduction would cost more time than starting this one early saves.
 REMAINDER_MIN_BYTES = 64 << 10
-# If a bucket's gradients have at least this many elements on average, it is faster to copy and
-# scale each of them in one call than to copy them all and then scale the whole buffer.
+# If a bucket's gradients have at least this many elements on average, each gradient is copied and
+# scaled by a call of its own. That is faster than copying them all and then scaling the buffer.
 _LARGE_ON_CPU = 1 << 13
 _LARGE_ON_GPU = 1 << 17
 # A member's mark for a parameter is _DENSE or _SPARSE, like its gradient, or 0 without a gradient.
@@ -123,8 +123,8 @@ class GradientReduction:
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
-        # The header of this backward pass. Every bucket of the pass reads from it how many batches
-        # the members' gradients are the sum of. At most one of them also *carries* (sends) it.
+        # The header of this backward pass. It says how many batches each member has contributed.
+        # Every bucket of the pass reads the header, but at most one *carries* (sends) it.
         self.header: StepHeader | None = None
         self._carries_header = False
         self._header_numel = 0

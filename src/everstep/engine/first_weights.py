@@ -61,7 +61,7 @@ class FirstWeights:
         # Some of this process's tensors have been overwritten.
         self.has_written = False
         # Fetched values of tensors that the script has not created yet, such as an optimizer's
-        # moments. They are kept, so that catching_up.py need not fetch them again at the entry.
+        # moments. They are kept, so catching_up.py need not fetch them again when the group joins.
         self.unplaced_tensors: dict[TensorsOfRegion, torch.Tensor] = {}
 
     def watch_forward_passes(self) -> None:
@@ -163,7 +163,7 @@ class FirstWeights:
             # again when the group joins, after its script has registered everything.
             return not isinstance(fetch.error, StateMismatch)
         self.unplaced_tensors.update(pieces.new_regions())
-        # Call `load_state_dict()` only on the modules. The other parts get that call at the entry.
+        # Call `load_state_dict()` only on the modules. The other parts wait until the group joins.
         self._state.load_parts(fetch.state, self._comparison.modules())
         self.is_fetched = True
         sent = sum(pieces.report.bytes_from.values())

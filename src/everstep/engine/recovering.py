@@ -378,9 +378,9 @@ class Recovery:
     def _lend(self, plan: RecoveryPlan) -> None:
         """Offer the state to the joiners that the plan names, and wait until all joiners have it.
 
-        This rank must not train meanwhile, because it lends its live tensors. That costs no time,
-        since the step cannot commit before the joiners contribute to it. Raises StepInterrupted if
-        the barrier fails. Even then, no joiner reads the tensors after this call has ended.
+        This rank must not train meanwhile, because it lends its live tensors. It would have to wait
+        anyway, since the step cannot commit before the joiners contribute. Raises StepInterrupted
+        if the barrier fails. Even then, no joiner reads the tensors after this call has ended.
         """
         presence = self._presence
         started_at = time.monotonic()
@@ -420,6 +420,7 @@ class Recovery:
             return self.lender.snapshot()
         # `genesis` is the lineage of a history in which no step has been committed yet.
         if lineage == genesis(lineage.history, lineage.step):
+            # Unlike `self._state.lend()`, this does not turn an error into a refusal.
             return Snapshot.lend(self._state.save())
         return self._state.lend()
 

@@ -142,7 +142,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self._resume_position = state["stateful_callbacks"].get(
                 POSITION_KEY, {"epoch": state["epoch"]}
             )
-            # The checkpoint lacks `batches_committed`, so count one group for each step.
+            # `batches_committed` is the number of groups in a step, summed over all steps. The
+            # checkpoint lacks it, so assume that each step had one group.
             self.manager.load_state_dict(
                 {"step": state["global_step"], "batches_committed": state["global_step"]}
             )
@@ -283,8 +284,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             # This group has joined a running job, whose `eval_on_start` is long past. All groups
             # must call `evaluation_loop` together, so this group must not evaluate now.
             args.eval_on_start = False
-        # The trainer averages its loss and speed from these steps on. It has set them before the
-        # join, when a joiner did not yet know the job's step.
+        # These two fields hold the step from which the trainer averages its loss and its speed.
+        # The trainer has set them before the join, when a joiner did not yet know the job's step.
         self._trainer._globalstep_last_logged = state.global_step
         self._trainer._initial_global_step = state.global_step
         is_main = bool(self.manager.is_main)

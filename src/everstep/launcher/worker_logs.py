@@ -133,7 +133,8 @@ class WorkerLogs:
     `parent` is the folder from `make_log_folder`. `base_rank` is the rank of the first worker.
     `group` is the replica group's name, or "" in a job without replica groups.
 
-    In the options, the folders and the prefixes, a *local rank* is the worker's LOCAL_RANK.
+    The options, folders and line prefixes name a worker by its *local rank*. That usually equals
+    the `index_in_group` that `files` takes. `local_rank_on_node` explains the exception.
     """
 
     def __init__(

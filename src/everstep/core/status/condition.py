@@ -79,8 +79,8 @@ def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str,
     stall = f"; before that, {agents['last_stall']}" if agents.get("last_stall") else ""
     if agents.get("is_stopped"):
         return {"outcome": "stopped", "why": f"an operator has stopped it{stall}"}
-    # The outcome is that of the group whose agent ended last. In a job without replica groups, its
-    # name is "".
+    # The outcome is that of the group whose agent ended last. In a job without replica groups,
+    # `last_group` is "".
     last_group = agents.get("ended_last")
     if last_group is None:
         # The job had no agents, or the last one went without a report. So only the members' reports

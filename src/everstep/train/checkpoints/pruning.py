@@ -135,7 +135,8 @@ class Pruner:
         intents = files.intents_among(names)
         # The process may be killed midway, so the order matters. `.metadata` goes first, so that
         # what remains does not look like a complete checkpoint. Then comes the data. The JSON files
-        # go last, and the Intents last among them, so that what remains still names its job.
+        # go last. The very last are the Intents (files.py), which announce a save and name its job.
+        # So whatever remains can still be recognized as that job's.
         names.sort(key=lambda name: (name != METADATA, name.endswith(".json"), name in intents))
         for name in names:
             on_progress()
@@ -160,8 +161,8 @@ def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
     if jobs == {job}:
         return _Kind.OWN if checkpoint.is_complete else _Kind.OWN_UNFINISHED
     if checkpoint.is_complete and job in jobs:
-        # This job and another one have both written into this step's folder. The checkpoint belongs
-        # to the job whose Proof matches `.metadata`.
+        # This job and another one have both written into this step's folder. A job that completes a
+        # save writes a Proof, a file of digests. The owner is the job whose Proof fits `.metadata`.
         proof = _proof_of(checkpoint)
         return _Kind.OWN if proof is not None and proof.job == job else _Kind.PROTECTED
     # Unlike `is_complete`, `was_completed` also holds for a checkpoint that has lost `.metadata`.
