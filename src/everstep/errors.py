@@ -95,7 +95,10 @@ class NodeExcluded(EverstepError):
 
 
 class NodeEvicted(EverstepError):
-    """Nothing raises this. A node that was silent is told that its round is over instead."""
+    """Nothing raises this. It exists so that programs written for release 0.1.0 can import it.
+
+    A node that was silent is told that its round is over instead.
+    """
 
 
 class NodeNeededElsewhere(EverstepError):

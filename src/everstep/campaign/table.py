@@ -41,7 +41,8 @@ def tables(verdicts: dict[str, Verdict]) -> str:
 def _side_by_side(verdicts: dict[str, Verdict]) -> str:
     """Compare the contenders on the failures that all of them have met.
 
-    All follow the same schedule, but some stop earlier. So those are the first `count` failures.
+    All follow the same schedule, but some stop earlier. So only the first `count` failures of the
+    schedule are compared.
     """
     count = min(len(verdict.costs) for verdict in verdicts.values())
     columns = []

@@ -279,7 +279,7 @@ class Reducer:
 
     def _find_copies(self) -> None:
         """Find out whether the other ranks of this group hold copies of the module."""
-        # Look only once, unless the Manager has been restarted: its end has closed the old Copies.
+        # Look only once. But a Manager closes its Copies when it ends, so look again after that.
         if self._has_looked_for_copies and (self._copies is None or self._copies.is_open):
             return
         self._has_looked_for_copies = True

@@ -123,7 +123,8 @@ def _as_text(options: ParsedOptions, option: Option) -> str | None:
     if not written:
         return None
     if isinstance(written, Mapping):
-        # The parsed values are used, since a time such as 1:30:00 cannot follow a name and a colon.
+        # Use the parsed values. A config file may give a time as 1:30:00, but on a command line
+        # `name:1:30:00` would be split at its last colon.
         parsed = getattr(options, option.name)
         sign = "=" if option.kind is SETTINGS else ":"
         return ",".join(

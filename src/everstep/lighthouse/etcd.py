@@ -380,9 +380,9 @@ class EtcdState:
         requested_at = _now()
         answer = self._etcd.call("lease/keepalive", {"ID": self._lease})
         if not self.leads or int(answer.get("result", {}).get("TTL", "0")) <= 0:
-            # A TTL of 0 means that the lease has expired in etcd. But the lead also ends if etcd
-            # has renewed it, and the answer came after our own deadline. `leads` was False in
-            # between, so the server may have dropped messages, and cannot simply go on.
+            # A TTL of 0 means that the lease has expired in etcd. An answer that comes after our
+            # own deadline also ends the lead, even if etcd has renewed the lease. `leads` has been
+            # False since that deadline, so this lighthouse may have dropped messages.
             self._stopped.set()
             raise OSError("its lease had expired")
         self._lease_deadline = requested_at + LEASE_S

@@ -261,8 +261,8 @@ def pairs(text: str, separator: str) -> dict[str, str]:
     parts = re.split(rf"(?<!\d),|,(?!{decimals_and_unit})", unquoted(text))
     found: dict[str, str] = {}
     for part in filter(str.strip, parts):
-        # A value may contain "=", so that separator is taken where it first occurs. A name may
-        # contain ":", so that separator is taken where it last occurs.
+        # Split at the first "=", since a value may contain more of them. If the separator is ":",
+        # split at the last one, since a name may contain colons.
         pair_name, has_separator, value = (
             part.partition(separator) if separator == "=" else part.rpartition(separator)
         )

@@ -38,7 +38,7 @@ from everstep.core.types import (
 DEFAULT_JOB_ID = "default"
 # The highest *epoch* that a Hello may name. The epoch is the part of a quorum id that grows with
 # each start of the lighthouse. A vote carries a quorum id as one signed 64-bit number, which leaves
-# 31 bits for the epoch. The lighthouse may go on one above a Hello's epoch, and that must fit too.
+# 31 bits for the epoch. The lighthouse may move to a Hello's epoch plus 1, which must fit too.
 EPOCH_MAX = (1 << 31) - 2
 CONTENDERS_MAX = 1000
 

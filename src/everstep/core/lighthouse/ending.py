@@ -4,9 +4,10 @@ A group has *returned* if it has rejoined after a failure. Most scripts count th
 `for step in range(1000)`. That count restarts with the process, so a returned group would go on
 training alone after the others have finished.
 
-The members that started before it know where the end is. Once all of them have finished their
-training, the returned group is *relieved*: it votes on no further step. A member that leaves for
-any other reason has not finished. A group that was added on purpose is never relieved.
+The members that started before the returned group know where the end is. Once all of them have
+finished their training, the returned group is *relieved*: it votes on no further step. A member
+that leaves for any other reason has not finished. A group that was added on purpose is never
+relieved.
 
 Returned groups come last in a quorum. So the first group, which logs and saves, is one that reaches
 the end of its script. This is rule G14 of docs/protocol.md.

@@ -230,8 +230,8 @@ class UnitReduced(msgspec.Struct, frozen=True, array_like=True, tag="reduced"):
     """This rank has all results of the step's next unit. `unit` is its number, counted from 0.
 
     A unit is the reductions of one backward pass, or one reduction that the script has issued
-    itself. Once the state machine has counted the unit in `units`, the script gets the results, and
-    the unit is never reduced again.
+    itself. Once the state machine has counted the unit (`ReplicaState.units`), the script gets the
+    results, and the unit is never reduced again.
     """
 
     quorum_id: QuorumId
@@ -272,7 +272,10 @@ class CollectiveFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed
 
 
 class Difference(enum.IntEnum):
-    """What a rank finds when the weights are compared. The highest of a group's ranks counts."""
+    """What a rank finds when the weights are compared.
+
+    A group's result is the highest value that any of its ranks reports.
+    """
 
     # This group's weights are right. All are equal or have been made equal, or another group's
     # weights are the wrong ones.
