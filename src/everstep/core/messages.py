@@ -73,7 +73,8 @@ class Cause(str, enum.Enum):
     BROKEN_PATH = "broken-path"
     # The member's training thread makes no progress while the others wait for it.
     STUCK = "stuck"
-    # A new member's first steps take too long. It is left out, and joins again when they are done.
+    # A new member's first steps take too long, so the others go on without it. It finishes its slow
+    # computation alone, and then joins again.
     WARMING_UP = "warming-up"
     # The member's weights differ from those of the other members.
     DIVERGED = "diverged"
@@ -305,7 +306,7 @@ class Waiting(msgspec.Struct, frozen=True, tag="waiting"):
     """There is nothing to do yet; `reason` is for the log."""
 
     reason: str
-    # `reason` is a warning that a person has to act on. It does not make the member wait.
+    # If True, the member is not told to wait: `reason` is a warning that a person has to act on.
     is_warning: bool = False
 
 
@@ -348,7 +349,8 @@ class Grant(msgspec.Struct, frozen=True, tag="grant"):
     # The highest attempt among the survivors that are at `step`.
     attempt: int
     action: Action
-    # These survivors vote on no further step, because the older members have finished the job.
+    # These survivors have rejoined after a failure, and all members that started before them have
+    # finished the job. So they vote on no further step (core/lighthouse/ending.py).
     relieved: tuple[MemberId, ...] = ()
 
 

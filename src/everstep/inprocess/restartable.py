@@ -200,7 +200,8 @@ class _Run:
         self._meeting: Meeting | None = None
 
         # The TCPStore from which the attempts create their process groups. Before the first
-        # attempt, this field holds the launcher's store instead, so that it is not freed.
+        # attempt, this field keeps the launcher's store alive instead. Slower ranks may still have
+        # to read the server's port from the launcher's store.
         self._store: object = None
         self._store_address: Address = ("", 0)
         self._hosts_store = False
@@ -456,7 +457,7 @@ class _Run:
         self._meeting.send(message)
 
     def _on_message(self, message: ToRank) -> None:
-        """Take a message from the server. This runs on the link's thread."""
+        """Take a message from the server. With several ranks, this runs on a background thread."""
         if isinstance(message, Begin):
             self._interrupter.clear_end_reason()
         elif isinstance(message, End | Over) and message.why:

@@ -126,7 +126,7 @@ def read(
     if "config" in in_line_or_environment:
         path = spelling.PATH.parse(in_line_or_environment["config"].value, "--config")
         in_files = _with_origin(option_files.config_file(path), path)
-    # The file of `--config` may itself name the file of `--ft-cfg-path`, so that is read second.
+    # The file of `--ft-cfg-path` is read second, because the file of `--config` may give its path.
     # Where both files set an option, the second one wins.
     given = in_files | in_line_or_environment
     if "ft_cfg_path" in given:

@@ -246,8 +246,8 @@ class RendezvousServer:
         rendezvous = self._rendezvous_of[link] = rendezvous_or_refusal
         # `open_links` is a dict that serves as an ordered set.
         rendezvous.open_links[link] = None
-        # The job learns of an agent from a report on its workers. We make up an empty report, so
-        # that an agent without workers also gets each Incident, a line for the log of every node.
+        # The job sends news of failures (Incident) only to agents that have reported their workers.
+        # We make up an empty report, so that an agent without workers gets that news too.
         self._pass_to_job(link, WorkersRunning(()))
         # `book` records the job's agents: which group each runs, and what it has launched.
         self._jobs.orders(self._job_of[link]).book.came(link, hello.group, hello.node)
