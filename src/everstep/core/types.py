@@ -153,7 +153,10 @@ class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
         return member in self._ranks
 
     def without(self, ranks: Container[int]) -> "Quorum":
-        """Return this quorum without the members at `ranks`. The id stays the same."""
+        """Return a view of this quorum that hides the members at `ranks`.
+
+        The view is for use within this process. It is not a new quorum, so it keeps the id.
+        """
         members = tuple(member for rank, member in enumerate(self.members) if rank not in ranks)
         return Quorum(self.id, members, self.store)
 
@@ -319,7 +322,7 @@ def in_rank_order(members: Iterable[Member]) -> tuple[Member, ...]:
     """Sort members as a quorum has them: by the natural order of replica_id, then incarnation.
 
     Members that have rejoined after a failure come last, with the oldest incarnation first. That
-    keeps them from becoming the first group, which logs and saves (lighthouse/ending.py).
+    keeps them from becoming the first group, which logs and saves (core/lighthouse/ending.py).
     """
 
     def sort_key(member: Member) -> tuple[object, ...]:

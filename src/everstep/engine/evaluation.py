@@ -1,7 +1,7 @@
-"""Splits a validation among the replica groups. It needs no step, and survives a group's death.
+"""Splits a validation among the replica groups. The validation survives a group's death.
 
-The groups that made the last step have equal weights, and are at the same place of the script. Each
-gets a *share* of the batches. An evaluation has three stages:
+An evaluation begins no training step. The groups that made the last step have equal weights, and
+are at the same place of the script. Each gets a *share* of the batches. There are three stages:
 
 1. The first group sends its modules' buffers to the others (evaluation_buffers.py).
 2. Each group sums the script's function `measure` over its share, and exchanges sums with each of
@@ -117,8 +117,8 @@ class Evaluation:
 
         `settle` makes this member enter the new quorum after a failure. `siblings_with_copies`
         connects the ranks of this group, if each holds the whole model. `listeners` only receive
-        the result.
-        `times_stepped_aside` counts the earlier evaluations in which this process was alone.
+        the result. `times_stepped_aside` counts the earlier evaluations that this process gave up
+        as a listener, because the others did not begin in time.
         """
         self.times_stepped_aside = times_stepped_aside
         self._siblings_with_copies = siblings_with_copies
@@ -244,6 +244,7 @@ class Evaluation:
             own = empty if self._is_listener else evaluate(self._own_number)
             own = msgspec.structs.replace(own, has_buffers=has_buffers)
             took_s = time.monotonic() - began_at - waited_s
+            # The time spent on the buffers counts toward SHARE_TIMEOUT_S.
             timeout_s = max(SHARE_TIMEOUT_S - waited_s, SHARE_TIMEOUT_FACTOR * took_s)
             if self._is_listener:
                 # A listener has no share to time, so it uses the timeout of a collective. The wait
@@ -394,7 +395,7 @@ class Evaluation:
         return found
 
     def _gather_from_ranks(self, siblings: Siblings, own: list[Share]) -> list[Share]:
-        """Return the shares of every rank's part. Raises ConfigError if their batches differ."""
+        """Return the results of all this group's ranks. Raises ConfigError if batches differ."""
         found = [
             share
             for value in siblings.gather(msgspec.msgpack.encode(own), self._settle_after_failure)
@@ -410,9 +411,9 @@ class Evaluation:
     def _settle_after_failure(self) -> None:
         """Enter the new quorum if a failure has come in the middle of a step.
 
-        This is called during every wait for another member. That member may be blocked in the step
-        until all members, including this one, have built the new quorum's process group. Without
-        this call, each would wait for the other.
+        A script may evaluate after a step has begun. Another member may then be blocked in that
+        step until all members, including this one, have built the new quorum's process group. So
+        every wait for another member calls this method, or each would wait for the other.
         """
         if len(self._members) > 1 and not self._presence.replica.is_settled:
             self._settle()

@@ -131,7 +131,8 @@ class Holdings:
         if the script's next line copies the weights, for a target network or a moving average.
         """
         held = self._held[name] = _Held(module, _declared_holding(ranks, module), shares_buffers)
-        # If neither holds, the decision waits: the script may yet call init_process_group().
+        # With nothing declared and no automatic groups, it is too early to decide: the script may
+        # yet call init_process_group().
         if held.declared is not None or grouping() is Grouping.AUTOMATIC:
             self.copies_of(name)
 
@@ -175,7 +176,8 @@ class Holdings:
     def ask_for_groups(self) -> None:
         """Have the agent restart the workers as replica groups, unless they may hold parts.
 
-        If the agent does so, this call does not return (regrouping.py).
+        This applies only if the agent has started all workers as one torch.distributed world, as
+        torchrun does. If the agent restarts them, this call does not return (regrouping.py).
         """
         has_parts = any(held.declared is Holding.PARTS for held in self._held.values())
         if self._is_placed_by_launcher and not has_parts and not dist.is_initialized():

@@ -96,7 +96,7 @@ def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
 def leaving_on_signals(world: JobSettings) -> Iterator[None]:
     """Exit at once, with the code DRAINED, if a shutdown signal arrives during the block.
 
-    This is for the agent's waits before any worker runs. It would give workers no time to save.
+    Use this only before any worker runs: exiting at once would leave workers no time to save.
     """
     # Only the main thread can install signal handlers.
     if threading.current_thread() is not threading.main_thread():

@@ -140,8 +140,8 @@ class LighthouseSettings:
     - `link_grace_s`: how long a member may take to reconnect after its link has closed.
     - `node_timeout_s`: how long a node may be silent before it counts as dead.
     - `stuck_timeout_s`: how long one group may keep all others waiting. With None the limit is
-      learned from each job's steps. It is then at least `stuck_floor_s`, and `stuck_initial_s` in
-      the first steps of a process.
+      learned from each job's steps. It is then at least `stuck_floor_s`. In the first steps of a
+      process, the limit is at least `stuck_initial_s`.
     - `state_dir`: jobs are remembered in this folder. Without it or `state`, they end with the
       process.
     - `state`: with `etcd://HOST:PORT/PREFIX`, jobs are remembered there. This lighthouse then

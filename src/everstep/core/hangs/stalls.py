@@ -99,6 +99,7 @@ class StallJudge:
         """Record the step counts of the ranks that have stepped. Return whether to call `judge`."""
         elapsed_s = 0.0 if self._polled_at is None else min(now - self._polled_at, POLL_GAP_MAX_S)
         self._polled_at = now
+        # Each rank has its own time without a step. All ranks share one limit for that time.
         without_step_s = dict.fromkeys(ranks, 0.0)
         for name, stepped in ranks.items():
             before = self._stepped.get(name)
@@ -110,7 +111,6 @@ class StallJudge:
         self._stepped = dict(ranks)
         self._without_step_s = without_step_s
         # The limit is recomputed only after a step, so that it does not decay during a stall.
-        # All ranks share the limit, but a step resets only that rank's time without a step.
         if has_stepped:
             self._limit_s = self._learned_limit_s(now)
         # Telling whether ranks are busy takes several polls, so `judge` starts at half the limit.

@@ -190,10 +190,11 @@ class _Failures:
 class AutomaticBudget(RestartBudget):
     """`--max-restarts auto`: a group starts again as long as the job makes progress.
 
-    A failed start counts as progress of the job in either of two cases:
+    A failed start counts as progress of the job in any of three cases:
 
     - It reached a later step than the start before it.
     - It committed no step at all, but other groups train on (`job_goes_on`).
+    - It committed no step at all, but ran for `progress_s`.
 
     After `no_progress_max` starts in a row without progress, the group is given up.
 
