@@ -88,7 +88,8 @@ def _spread(group: ProcessGroupWithVotes, values: Tensor) -> tuple[float, float]
         extremes = torch.cat([numbers, -numbers])
         group.allreduce(extremes, ReduceOp.MAX).wait()
         highest, lowest_negated = extremes.chunk(2)
-        # `finite.max()` is the largest magnitude. -stand_in needs no mask: it is never the maximum.
+        # `extremes` has both signs, so its maximum is the largest magnitude. Zero the entries that
+        # stand for NaN or infinity. Only the positive ones could be the maximum.
         finite = extremes.masked_fill(extremes == stand_in, 0.0)
         found.append(torch.stack([(highest + lowest_negated).max(), finite.max()]))
     spread, largest = torch.stack(found).amax(0).tolist()

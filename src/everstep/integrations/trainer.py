@@ -86,13 +86,14 @@ def write_on_main(
         return is_main
 
     # `evaluate` divides batches among the groups. A single dummy batch goes to the first group, and
-    # the others wait for its result. If none comes, each of them runs that batch itself, which is
-    # why the function checks who is first.
+    # the others wait for its result. If no result comes, every other group runs the batch itself.
+    # So the lambda writes only in the group that is first by then.
     is_written = engine_of(manager).evaluate(
         [None], lambda _: write_if(manager.participating_rank() == 0), runs_modules=False
     )
-    # A group that has just died still counts as the first, until the lighthouse has noticed. But
-    # `evaluate` has found it dead, and has made the next group the main one.
+    # Nobody has written if the first group has died and the lighthouse has not noticed yet, since
+    # `participating_rank` still counts the dead group. But `evaluate` has found that group dead,
+    # and has set `is_main` in the next group.
     if not is_written and manager.is_main:
         write_if(is_main=True)
 

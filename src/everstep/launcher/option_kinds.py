@@ -115,8 +115,8 @@ def _optional_host(text: str) -> str:
 def _health_check(text: str) -> str:
     """Parse `--health-check`: a command, which is returned unchanged, or a word in its place.
 
-    A word like "none" gives "", which leaves the quick checks on. A word like "off" gives OFF,
-    which turns them off too.
+    A word like "none" gives "": no command runs, but the agent still makes its own quick checks of
+    the machine (node_health.py). A word like "off" gives OFF, which turns those checks off too.
     """
     cleaned = spelling.word(text)
     if cleaned in (OFF, "no", "0", "disabled"):

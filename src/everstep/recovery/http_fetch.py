@@ -347,12 +347,16 @@ class Fetch:
     def _check_digests(
         self, donor: _Donor, response: http.client.HTTPResponse, chunks: range
     ) -> None:
-        """Verify chunks from other donors, or from our own state, by the primary's digests."""
+        """Compare chunks that the primary has not sent with the primary's digests.
+
+        Such a chunk has come from another donor, or the joiner seems to hold it already. In the
+        second case `own_digest` copies the joiner's own bytes into the arrival.
+        """
         plan = self._plan
         assert plan is not None
         for chunk in chunks:
-            # A chunk from our own state has no digest in the plan until it is checked. Compute
-            # that digest before reading the primary's, so that both sides compute at the same time.
+            # The plan has no digest yet for the joiner's own bytes. Compute ours before waiting for
+            # the primary's, so that the joiner and the primary hash at the same time.
             digest = plan.digests.get(chunk) or self._arrival.own_digest(chunk)
             primary_digest = _read(response, DIGEST_BYTES)
             with self._changed:

@@ -27,7 +27,7 @@ TORCH_KEYS = (
     "keep_alive_max_attempt",
 )
 # torch's key `timeout` is read as `join_timeout`. But torch adds `timeout=900` by itself if the
-# user gives none, so this value is ignored.
+# user gives none, so a `timeout` of exactly 900 is ignored.
 TORCHRUN_TIMEOUT_S = 900
 # The first of these variables that is set gives the node's number.
 NUMBER_VARIABLES = ("SLURM_PROCID", "JOB_COMPLETION_INDEX", "GROUP_RANK", "SLURM_NODEID")

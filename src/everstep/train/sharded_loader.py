@@ -294,6 +294,7 @@ class ShardedLoader(Generic[Shard]):
         self._reduced = [*self._drawn]
         draws = sum(self._drawn)
         ended = self._ended_shards
+        # A group that is dealt no batch in this step need not open its shard.
         is_reading = ended < len(self._path) and (draws > 0 or self._local_batches > 0)
         # The latest batch may have been its shard's last, which `_has_more` has not counted yet.
         if is_reading and self._get_or_open(self._path[ended]).has_ended:

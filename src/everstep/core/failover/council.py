@@ -271,8 +271,8 @@ class Council:
     def _on_view(self, letter: Letter, view: View, now: float) -> list[Post]:
         sender = letter.sender
         if sender.id == self.me.id:
-            # This agent has polled itself, under another of its addresses. With `note_empty`, the
-            # search would count this node twice among those without a council.
+            # This agent has polled itself, under another of its addresses. Mark that address as
+            # tried, but not as empty: the search already counts this node as having no council.
             self.search.note_silent(view.asked_at)
             return []
         if view.is_answer:
@@ -539,6 +539,6 @@ def _phase_of(entry: Entry) -> JobPhase:
         return JobPhase.TRAINS if entry.is_record_lost else JobPhase.NEW
     if record.ended:
         return JobPhase.ENDED
-    # Some group may hold state if a history has begun, or if `forgotten` is not None. `forgotten`
-    # names such groups outside of the record's quorum. It is empty if their names are unknown.
+    # The job trains if some group may hold state. `forgotten` lists the groups outside the record's
+    # quorum that may hold state. Even an empty tuple counts: it stands for groups of unknown names.
     return JobPhase.TRAINS if record.history or record.forgotten is not None else JobPhase.NEW
