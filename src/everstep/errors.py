@@ -20,7 +20,7 @@ from everstep.exit_codes import ExitCode
 class EverstepError(Exception):
     """The base of the errors that Everstep raises on purpose.
 
-    A command that such an error ends exits with its `exit_code`.
+    If such an error ends a command, the command exits with the error's `exit_code`.
     """
 
     exit_code = ExitCode.USER_CODE

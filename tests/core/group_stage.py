@@ -144,7 +144,7 @@ class GroupStage(Stage):
         for name in names:
             follower = self._machine(name)
             assert isinstance(follower, Follower)
-            if follower.has_begun:
+            if follower.has_leader_begun:
                 begun = follower.begin_attempt()
                 self._write(
                     f"{name} begins step {begun.attempt_id.step} among {' '.join(map(str, begun.members))}"

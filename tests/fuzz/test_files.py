@@ -11,7 +11,7 @@ from everstep.core.messages import JournalRecord
 from everstep.core.types import Member, MemberId, Quorum, QuorumId, in_rank_order
 from everstep.errors import ConfigError
 from everstep.lighthouse.journal import Journal, StateDir
-from everstep.lighthouse.journal_formats import framed
+from everstep.lighthouse.journal_formats import encode_file
 from everstep.settings.config import job_token, lighthouse_url, manager_settings, read_token_file
 from tests.fuzz.damage import packed, spoiled
 from tests.fuzz.rounds import Fuzz, rounds
@@ -64,7 +64,7 @@ def test_a_whole_record_of_any_content_is_a_record_or_a_config_error_and_stops_n
 
     @given(spoiled(packed(st.from_type(JournalRecord)) | st.sampled_from(seeds), seeds))
     def holds(payload: bytes) -> None:
-        path.write_bytes(framed(payload, 0.0))
+        path.write_bytes(encode_file(payload, 0.0))
         for read in (Journal(path, None).load, StateDir(tmp_path).check):
             with contextlib.suppress(ConfigError):
                 read()

@@ -11,7 +11,7 @@ from everstep.core.messages import JournalRecord
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
 from everstep.errors import ConfigError
 from everstep.lighthouse.journal import Journal, StateDir
-from everstep.lighthouse.journal_formats import FORMAT, encode_record, framed
+from everstep.lighthouse.journal_formats import FORMAT, encode_file, encode_record
 from tests.support.processes import Spawner
 
 HOLDER = """
@@ -92,7 +92,7 @@ def test_a_file_that_was_set_aside_is_not_overwritten_by_the_next(tmp_path: Path
 
 def test_the_times_and_the_mode_of_a_file_raise_no_doubt(tmp_path: Path) -> None:
     path = tmp_path / "j"
-    path.write_bytes(framed(encode_record(record(1)), written_at=1000.0))
+    path.write_bytes(encode_file(encode_record(record(1)), written_at=1000.0))
     path.chmod(0o660)
     os.utime(path, (5.0, 5.0))
     journal = Journal(path, "job")

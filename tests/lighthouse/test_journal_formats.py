@@ -16,7 +16,7 @@ from everstep.core.types import Member, MemberId, Quorum, QuorumId, RefusalCode
 from everstep.errors import ConfigError
 from everstep.lighthouse.app import Lighthouse
 from everstep.lighthouse.journal import Journal
-from everstep.lighthouse.journal_formats import FORMAT, encode_record, framed
+from everstep.lighthouse.journal_formats import FORMAT, encode_file, encode_record
 from everstep.settings.config import LighthouseSettings
 from tests.link import parties
 from tests.support.waiting import wait_until
@@ -101,7 +101,7 @@ def test_the_torn_end_of_a_first_journal_is_ignored_and_damage_before_it_is_not(
 
 def test_a_field_that_a_later_release_has_added_is_passed_over(tmp_path: Path) -> None:
     fields = msgspec.msgpack.decode(encode_record(WRITTEN["r2-ended"])) | {"later": 1}
-    (tmp_path / FILE).write_bytes(framed(msgspec.msgpack.encode(fields), 0.0))
+    (tmp_path / FILE).write_bytes(encode_file(msgspec.msgpack.encode(fields), 0.0))
     assert loaded(tmp_path / FILE) == (WRITTEN["r2-ended"], "")
 
 

@@ -38,7 +38,7 @@ def test_time_in_a_section_beyond_the_limit_is_not_time_outside_of_sections() ->
             assert reader.read().outside_since is None
         view = reader.read()
         assert view.outside_since is None
-        assert all(section.is_judged for section in view.sections)
+        assert all(section.has_own_timeout for section in view.sections)
     assert reader.read().outside_since > before
 
 

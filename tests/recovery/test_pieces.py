@@ -42,7 +42,7 @@ def test_a_piece_whose_partner_was_cut_off_is_fetched_again():
     for index in pieces.wanted()[:3]:
         pieces.chunk(index)[0][:] = snapshot.chunk(index)[0]
         assert pieces.landed(index, snapshot.digest(index))
-    lasting = sorted(pieces.fetched_in_whole_bundles())
+    lasting = sorted(pieces.fetched_that_count_as_done())
     assert names(pieces, lasting) == [("optimizer.momentum", 0), ("model.weight", 0)]
 
 

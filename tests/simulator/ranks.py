@@ -125,7 +125,7 @@ class RankParty(GroupRank):
             return True
         if self._try is None:
             self._note_whole()
-        if self._try is None and replica.has_begun:
+        if self._try is None and replica.has_leader_begun:
             self._begin()
             return True
         is_done = (

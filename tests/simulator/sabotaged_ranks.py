@@ -122,7 +122,7 @@ class BeginsOnceSettled(Follower):
     """It settles in the newest quorum before it begins what its leader has begun."""
 
     @property
-    def has_begun(self) -> bool:
+    def has_leader_begun(self) -> bool:
         return self.is_settled and not self.is_frozen and self._serial_number in self._began
 
 

@@ -240,7 +240,7 @@ class CatchUp:
             # A weight and its optimizer state may depend on each other. If only one of them has
             # arrived in this step, the optimizer's update may spoil it again. So such chunks are
             # left for the next step to look at again, unless this step has fetched nothing else.
-            sweep.fetched.update(map(pieces.name_of, pieces.fetched_in_whole_bundles()))
+            sweep.fetched.update(map(pieces.name_of, pieces.fetched_that_count_as_done()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
         self._add_to_report(progress, pieces)

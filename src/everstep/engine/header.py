@@ -117,20 +117,22 @@ class Contributions(Mapping[MemberId, Contribution]):
         rows = self._matrix.tolist() if self._members else []
         return {member: _contribution(row) for member, row in zip(self._members, rows, strict=True)}
 
-    def common(self, shards: int) -> Contribution | None:
+    def common(self, drawing_ranks: int) -> Contribution | None:
         """Return the first member's contribution if the step is undisturbed, and else None.
 
         In an undisturbed step all members have drawn equally often, their slots are in rank order,
         and no slot is missing. So the first contribution describes them all.
 
-        `shards` is the number of ranks in each group that draw samples. Each of them has a slot,
-        but a header has rows for only one rank of each group. With 3 groups of 2 such ranks there
-        are 6 slots. Rank 0 of every group sees a header with the slots 0, 2, 4. Rank 1 sees a
-        header with the slots 1, 3, 5.
+        `drawing_ranks` is the number of ranks in each group that draw samples. Each of them has a
+        slot, but a header has rows for only one rank of each group. With 3 groups of 2 such ranks
+        there are 6 slots. Rank 0 of every group sees a header with the slots 0, 2, 4. Rank 1 sees
+        a header with the slots 1, 3, 5.
         """
-        if shards not in self._common:
-            self._common[shards] = self._find_common(shards) if self._members else None
-        return self._common[shards]
+        if drawing_ranks not in self._common:
+            self._common[drawing_ranks] = (
+                self._find_common(drawing_ranks) if self._members else None
+            )
+        return self._common[drawing_ranks]
 
     def _find_common(self, drawing_ranks: int) -> Contribution | None:
         """Compare the matrix with the one that an undisturbed step would have.

@@ -34,10 +34,10 @@ class Phases:
 
     def __init__(self) -> None:
         self._open_section = NO_SECTION
-        # The monitor usually learns a section's timeout from its past durations. `is_judged` turns
-        # that off. If a reduction or a vote takes too long, the lighthouse finds the stuck group.
+        # The monitor usually learns a section's timeout from its past durations. `has_own_timeout`
+        # turns that off: if a reduction or a vote takes too long, the lighthouse finds the culprit.
         for name in (REDUCTION, VOTE):
-            here.describe(name, waits=True, is_judged=True)
+            here.describe(name, waits=True, has_own_timeout=True)
         # A *mixed* section may contain any kind of work, so the monitor allows it more time.
         # WAITING is mixed because it also covers the wait for groups that restart.
         here.describe(WAITING, waits=True, is_mixed=True)

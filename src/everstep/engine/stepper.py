@@ -199,7 +199,7 @@ class Stepper:
         This joins, builds a process group and recovers as needed, and is cheap otherwise.
 
         A follower does not wait to settle if its leader has begun the attempt already
-        (`replica.has_begun`). The leader's script may be waiting for the follower's, in a
+        (`replica.has_leader_begun`). The leader's script may be waiting for the follower's, in a
         collective of the script's own. If a failure came and the follower waited here for the new
         quorum, neither would go on.
         """
@@ -207,14 +207,16 @@ class Stepper:
             return False
         replica = self._replica
         with self._presence.changed:
-            if self._presence.is_leave_requested or (replica.has_left and not replica.has_begun):
+            if self._presence.is_leave_requested or (
+                replica.has_left and not replica.has_leader_begun
+            ):
                 raise GroupDrained
         if not self.has_ever_begun:
             self._prepare_to_join()
         if not self.postpones_checkpoint:
             self.recovery.save_if_due()
         # The machine asks for Reduce only once this rank is settled.
-        self._drive(lambda move: isinstance(move, Reduce) or replica.has_begun)
+        self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
         self._begun = self._presence.begin_attempt()
         self.along.step_begun(self._begun)
         return True

@@ -193,7 +193,7 @@ class StepWatch:
         # Stalled ranks on this node may just be waiting for busy ranks on another. So with several
         # nodes the lighthouse decides, from the reports of all nodes, and has the agent call
         # `end_hung`. The exception is a stall so long that it is overdue even if ranks are busy.
-        if self._round.size == 1 or self._judge.is_overdue_anywhere(stall):
+        if self._round.size == 1 or self._judge.is_overdue_even_if_busy(stall):
             self.end_hung()
 
     def _report_steps(self, rank: _Rank, steps: int) -> None:

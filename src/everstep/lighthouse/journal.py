@@ -33,8 +33,8 @@ from everstep.lighthouse.journal_formats import (
     RECORD_BYTES_MAX,
     TooNew,
     Unreadable,
+    encode_file,
     encode_record,
-    framed,
     read_file,
 )
 from everstep.net import fork_guard
@@ -193,7 +193,7 @@ class Journal:
             raise OSError(f"a record of {len(payload)} bytes exceeds {RECORD_BYTES_MAX}")
         new = self.path.with_name(self.path.name + ".new")
         with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            file.write(framed(payload, time.time()))
+            file.write(encode_file(payload, time.time()))
             file.flush()
             os.fsync(file.fileno())
         self._copy_if_damaged()

@@ -43,7 +43,7 @@ class TooNew(Exception):
     """A newer release wrote this journal. The message names both formats."""
 
 
-def framed(payload: bytes, written_at: float) -> bytes:
+def encode_file(payload: bytes, written_at: float) -> bytes:
     """Return a journal's file in format 3. `payload` is the result of `encode_record`.
 
     `written_at` is only informative: `read_file` does not return it.

@@ -75,7 +75,7 @@ class Beats:
         self._lock = threading.Lock()
         # `_rows[n]` is the section that writes into row n of the page.
         self._rows: list[SectionHandle] = []
-        self._flags_by_name: dict[str, int] = {UNWATCHED: page.FLAG_JUDGED}
+        self._flags_by_name: dict[str, int] = {UNWATCHED: page.FLAG_OWN_TIMEOUT}
         self._has_warned_of_names = False
         # Each thread that uses sections has its ThreadState here, as the attribute `thread`.
         self._local = threading.local()
@@ -145,7 +145,12 @@ class Beats:
             row.__exit__()
 
     def describe(
-        self, name: str, *, waits: bool = False, is_mixed: bool = False, is_judged: bool = False
+        self,
+        name: str,
+        *,
+        waits: bool = False,
+        is_mixed: bool = False,
+        has_own_timeout: bool = False,
     ) -> None:
         """Set the flags of a section. Call this before the section's first use.
 
@@ -153,9 +158,13 @@ class Beats:
 
         - `waits`: the thread waits for other ranks in it.
         - `is_mixed`: any kind of work may happen in it, so its learned limit has a higher minimum.
-        - `is_judged`: another component enforces its timeout, so no learned limit applies to it.
+        - `has_own_timeout`: another component enforces its timeout, so no learned limit applies.
         """
-        flags = {page.FLAG_WAITS: waits, page.FLAG_MIXED: is_mixed, page.FLAG_JUDGED: is_judged}
+        flags = {
+            page.FLAG_WAITS: waits,
+            page.FLAG_MIXED: is_mixed,
+            page.FLAG_OWN_TIMEOUT: has_own_timeout,
+        }
         self._flags_by_name[name] = sum(flag for flag, is_set in flags.items() if is_set)
 
     def mark_unused(self, names: Collection[str]) -> None:

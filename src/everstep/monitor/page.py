@@ -97,11 +97,11 @@ SECTION_UNUSED = 0
 # - FLAG_WAITS: the thread waits for other ranks in this section.
 # - FLAG_MIXED: the section may hold any kind of work, so its learned limit has a higher minimum.
 # - FLAG_WARM: this process is past its first few runs of the section, which may be much slower.
-# - FLAG_JUDGED: another component enforces the section's timeout, so no learned limit applies.
+# - FLAG_OWN_TIMEOUT: another component enforces the section's timeout, so no learned limit applies.
 FLAG_WAITS = 1
 FLAG_MIXED = 2
 FLAG_WARM = 4
-FLAG_JUDGED = 8
+FLAG_OWN_TIMEOUT = 8
 
 # The first NAMES_MAX rows hold one section each. Once those are used up, all further sections of a
 # thread share one of the remaining rows. The very last row is a dummy for writes that the agent

@@ -126,7 +126,7 @@ def _open_section(name: str, since_ns: int, thread: int, flags: int) -> Section:
         waits=bool(flags & page.FLAG_WAITS),
         is_mixed=bool(flags & page.FLAG_MIXED),
         is_cold=not flags & page.FLAG_WARM,
-        is_judged=bool(flags & page.FLAG_JUDGED),
+        has_own_timeout=bool(flags & page.FLAG_OWN_TIMEOUT),
     )
 
 

@@ -307,7 +307,7 @@ class Pieces(Arrival):
         # The sort is stable, and the donor has put the state before the weight (`LiveSnapshot.of`).
         return sorted(filter(self.is_bulk, range(self.chunk_count)), key=self._bundle_of)
 
-    def fetched_in_whole_bundles(self) -> set[int]:
+    def fetched_that_count_as_done(self) -> set[int]:
         """Return the fetched chunks that count as done: normally those of complete bundles.
 
         A *bundle* is a chunk of a weight, together with the chunks at the same offset in its

@@ -467,8 +467,8 @@ def _not_a_hang() -> Iterator[None]:
     """Tell the rank monitor that the block has its own timeout, and must not count as a hang."""
     # The rank monitor is the part of the agent that detects hangs, and `here` reports this
     # process's progress to it. Normally the monitor learns a time limit for each *section* of the
-    # code. `is_judged` says that other code enforces a timeout here, so no learned limit applies.
-    here.describe(SECTION, is_judged=True)
+    # code. A save has a timeout of its own, so no learned limit must apply to it.
+    here.describe(SECTION, has_own_timeout=True)
     try:
         with here.section(SECTION):
             yield

@@ -92,7 +92,7 @@ class Section(msgspec.Struct, frozen=True):
     is_cold: bool = False
     # Another component finds hangs in this section, as the lighthouse does for a Manager's
     # reductions. So no learned limit applies to it.
-    is_judged: bool = False
+    has_own_timeout: bool = False
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True):
@@ -321,7 +321,7 @@ class HangJudge:
             add(Mechanism.HEARTBEAT, heartbeat_since, self.limits.limit(HEARTBEAT))
         for section in view.sections:
             # If another component judges the section, only a given or calculated limit applies.
-            if section.is_judged and self.limits.is_left_to_learning(section.name):
+            if section.has_own_timeout and self.limits.is_left_to_learning(section.name):
                 continue
             limit_s = self.limits.limit(section.name, section.is_mixed or section.is_cold)
             add(Mechanism.SECTION, section.since, limit_s, section.name)

@@ -179,7 +179,7 @@ class StallJudge:
             stacks=_main_stacks(samples, first=self.suspect),
         )
 
-    def is_overdue_anywhere(self, stall: Stall) -> bool:
+    def is_overdue_even_if_busy(self, stall: Stall) -> bool:
         """Return whether this stall is overdue, whatever the ranks of other nodes do."""
         return stall.for_s >= (self._policy.timeout_s or max(OVERDUE_BUSY_S, self.limit_s))
 

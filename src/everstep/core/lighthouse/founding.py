@@ -27,7 +27,7 @@ GIVEN_UP = (
 # These causes show that a member has gone, and is not merely silent, slow or faulty. PROCESS_EXITED
 # and LEFT (together KNOWN_DEAD) prove by themselves that its state is lost. LINK_CLOSED and
 # SUPERSEDED prove that only once a newer process of the same group waits to join.
-GONE_FOR_CERTAIN = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
+SIGNS_OF_DEATH = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
 
 
 class Founding:
@@ -164,7 +164,7 @@ class Founding:
             cause = state.suspects.get(member)
             if cause in self.known_dead:
                 continue
-            if cause not in GONE_FOR_CERTAIN:
+            if cause not in SIGNS_OF_DEATH:
                 return []
             # The cause is LINK_CLOSED or SUPERSEDED. So the member's state counts as lost only if a
             # new process of its group waits to join.

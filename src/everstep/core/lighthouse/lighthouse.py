@@ -15,7 +15,7 @@ from everstep.core.lighthouse import donors, leaving, way_out
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.agents import Agents, WorkerBook
 from everstep.core.lighthouse.failure_detector import Doubt, Suspicion
-from everstep.core.lighthouse.founding import GONE_FOR_CERTAIN, JOB_FINISHED, Founding
+from everstep.core.lighthouse.founding import JOB_FINISHED, SIGNS_OF_DEATH, Founding
 from everstep.core.lighthouse.lighthouse_state import JobConfig, JobState, Peer
 from everstep.core.lighthouse.pace import Pace, Stragglers
 from everstep.core.lighthouse.progress import ProgressJudge, is_running_script
@@ -555,7 +555,7 @@ class LighthouseMachine:
         is_finished = any(map(self._has_finished, members))
         return all(
             m in state.departed
-            or state.suspects.get(m) in GONE_FOR_CERTAIN
+            or state.suspects.get(m) in SIGNS_OF_DEATH
             or (is_finished and self._lacks_state(m))
             for m in members
         )

@@ -24,7 +24,7 @@ from everstep.core.lighthouse.decision import (
     count_round,
     resolve,
 )
-from everstep.core.lighthouse.founding import GONE_FOR_CERTAIN
+from everstep.core.lighthouse.founding import SIGNS_OF_DEATH
 from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, OpenRound, Peer
 from everstep.core.lighthouse.progress import is_running_script
 from everstep.core.messages import (
@@ -139,7 +139,7 @@ class Reconfigurer:
     def _revise_cause(self, suspect: MemberId, cause: Cause) -> None:
         """Keep the stronger of a suspect's two causes (rule G1b).
 
-        An agent's report of the process's end replaces any cause. A cause in GONE_FOR_CERTAIN
+        An agent's report of the process's end replaces any cause. A cause in SIGNS_OF_DEATH
         replaces any that is not in it. WEAK_EVIDENCE is replaced by anything.
 
         Most evidence comes only once. Suppose that a member is suspected for its silence, and then
@@ -147,7 +147,7 @@ class Reconfigurer:
         possibly alive, and a job without other holders would wait for it without end.
         """
         known = self._state.suspects[suspect]
-        shows_it_gone = cause in GONE_FOR_CERTAIN and known not in GONE_FOR_CERTAIN
+        shows_it_gone = cause in SIGNS_OF_DEATH and known not in SIGNS_OF_DEATH
         if cause is Cause.PROCESS_EXITED or shows_it_gone or known in WEAK_EVIDENCE:
             self._state.suspects[suspect] = cause
 

@@ -156,7 +156,7 @@ class Follower(ReplicaState):
                 return Wait("the other ranks of this group to settle")
             case Recover(quorum) if self._has_reported(StateRecovered, quorum.id):
                 return Wait("the other ranks of this group to recover")
-            case Reduce() if not self.has_begun:
+            case Reduce() if not self.has_leader_begun:
                 return Wait("the leader of this group to begin the step")
             case Reduce() if self._has_reported(UnitReduced, (key, self.units)):
                 return Wait("the other ranks' reductions")
@@ -174,7 +174,7 @@ class Follower(ReplicaState):
         return None, [Tell(RankDid(ballot, key))]
 
     @property
-    def has_begun(self) -> bool:
+    def has_leader_begun(self) -> bool:
         """Whether the leader's script has begun the attempt that is next on this rank.
 
         This rank must begin it even while `next_move` asks for something else. The leader's script
@@ -184,7 +184,7 @@ class Follower(ReplicaState):
         return self._serial_number in self._began
 
     def begin_attempt(self) -> Beginning:
-        """Return the next attempt as the leader began it. Call this once `has_begun` is true."""
+        """Return the next attempt as the leader began it. This requires `has_leader_begun`."""
         return self._began[self._serial_number]
 
     def end_attempt(self) -> Outcome | None:

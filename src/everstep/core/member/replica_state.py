@@ -516,7 +516,7 @@ class ReplicaState:
         return dropped.units if dropped is not None and dropped.attempt_id == attempt_id else 0
 
     @property
-    def has_begun(self) -> bool:
+    def has_leader_begun(self) -> bool:
         """Whether the leader has begun this rank's next attempt. It is True only on followers."""
         return False
 

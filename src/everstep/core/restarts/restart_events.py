@@ -51,7 +51,7 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     reached: int = 0
     # The script has left its es.Manager without an error, and its group was not asked to leave.
     is_done: bool = False
-    # The script has ended because its group was drained or sent away.
+    # The script has ended because its group was drained, or had to leave the job.
     has_departed: bool = False
     # The first failure among the group's workers on this node, as text for logs.
     # It is "" if this worker has exited cleanly.
