@@ -128,8 +128,8 @@ class EverstepRendezvousHandler(RendezvousHandler):
         self._shutdown_result: bool | None = None
         # Whether the job ended while this node was still waiting as a spare.
         self._was_spare = False
-        # The server of the round's store, if this agent hosts it. Like every other agent, it uses
-        # the store through an AgentStore.
+        # The server of the round's store, if this agent hosts it. Even the hosting agent reads and
+        # writes the store through an AgentStore.
         self._server: TCPStore | None = None
 
     def get_backend(self) -> str:

@@ -177,9 +177,10 @@ class GroupRendezvous(NodeClient):
         link_address = self.link_address
         if link_address and not is_loopback(link_address):
             return link_address
-        # The link runs over loopback, as when the lighthouse is on this host. The host's name is
-        # only the last resort: Debian and Ubuntu resolve it to loopback too, so workers would
-        # listen only there. Prefer an address at which other nodes have reached this agent.
+        # The link can run over loopback even if the lighthouse's URL names a real host: Debian and
+        # Ubuntu resolve a host's own name to loopback. Workers that are given this host's name
+        # would listen only there, so the name is the last resort. Prefer an address at which other
+        # nodes have reached this agent.
         external_hosts = (
             host for host in settings.meeting.reached_at() if host and not is_loopback(host)
         )

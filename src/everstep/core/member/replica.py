@@ -341,7 +341,8 @@ class Replica(ReplicaState):
                 f"grant {grant.quorum_id} leaves out its receiver {self.member}"
             )
         action_name = self._apply_action(grant)
-        # A relieved member votes on no further step, since the older members have finished the job.
+        # A member is *relieved* once all members that started before it have finished the job. It
+        # then votes on no further step (see `_ends_with_job`).
         self.is_relieved = self.is_relieved or self.member in grant.relieved
         self._proposals.clear()
         self.is_frozen = False
@@ -646,7 +647,7 @@ class Replica(ReplicaState):
         return [Log("settled", fields)]
 
     def _state_recovered(self, quorum_id: QuorumId) -> list[Effect]:
-        """Settle a joiner, which now holds the state that the plan names (T1), or runs along."""
+        """Settle a joiner (T1). It has received the plan's state, or it begins to run along."""
         if self.quorum is None or quorum_id != self.quorum.id:
             return []
         if self.lineage is not None or self.plan is None:
@@ -669,11 +670,13 @@ class Replica(ReplicaState):
 
         A *ballot* is one rank's part of that vote. The training thread calls `cast_ballot`, which
         calls this once the ballots of all ranks are in. `ballot` then stands for all of them.
-        Return None if the member cannot vote now, as after a freeze. Then call `next_move` again.
 
-        The caller must then start the vote's collective, which must not run if a Notice freezes the
-        member first. So the caller either starts it while it still holds the lock, or uses the
-        quorum's process group, which the freeze aborts with Sever.
+        Return None if the member cannot vote now, as after a freeze. The caller must then call
+        `next_move` again.
+
+        If a vote is returned, the caller must start its collective. That collective must not run if
+        a Notice freezes the member first. So the caller either starts it while it still holds the
+        lock, or uses the quorum's process group, which the freeze aborts with Sever.
         """
         if not self._may_vote():
             return None
