@@ -256,9 +256,10 @@ class Engine:
     def end(self, error: BaseException | None, *, has_finished: bool = False) -> None:
         """Leave the job. `error` is the exception that ends the script, if one does.
 
-        `has_finished` is True if the training is complete. Groups that have *returned* (rejoined
-        after a failure) cannot know that from their own count of steps. The lighthouse ends them
-        once the older groups have finished (core/lighthouse/ending.py).
+        `has_finished` is True if the training is complete. A group that has *returned* (rejoined
+        after a failure) may train past that point, since a loop over `range(1000)` restarts with
+        its process. So the lighthouse ends such a group once the older groups have finished
+        (core/lighthouse/ending.py).
         """
         self._last_step = self.known_step()
         if self._optimizer_hook is not None:

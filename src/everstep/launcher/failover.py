@@ -105,7 +105,7 @@ class Access:
     def regroup(self) -> None:
         """Switch failover on, if the job allows it, when a plain world restarts as groups."""
         if self._news is not None:
-            # This agent is in the council already, and only begins to log and store its changes.
+            # This agent is in the council already. From now on it logs news and stores the voters.
             self._news.is_quiet = False
         elif self._council_address:
             self._join(has_failover=True)
@@ -219,8 +219,8 @@ class Access:
             if self._settings.meeting.failover is Failover.ON:
                 log.info("no failover: at %s, %s", address, standing.reasons[address])
         else:
-            # Keep the address that the user gave if the job answers there and has a single voter.
-            # In any other case, use the address of the leader.
+            # Connect to the leader, if possible at the address that the user gave. The first
+            # endpoint counts as the leader's if the job answers there and has a single voter.
             first_endpoint = endpoints[0]
             # `standing.reasons` has an entry for each address at which the job was not found.
             is_job_there = first_endpoint not in standing.reasons

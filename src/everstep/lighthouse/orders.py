@@ -196,9 +196,9 @@ class Orders:
         script never notices that the job is over, and its agent would wait for it forever.
         """
         self._cancel_timers()
-        # The timer must fire within `grace_s` after the other groups were asked to leave. Suppose
-        # `grace_s` is 20 s. Those groups may have waited 16 s (PATIENT_SHARE) for the new group
-        # before the job ended. That leaves 4 s, and the timer fires after half of that time.
+        # A hanging group must not hold up a stop or a drain for longer than `grace_s`. Suppose
+        # `grace_s` is 20 s. The leaving groups may have waited 16 s (PATIENT_SHARE) for the new
+        # group before the job ended. That leaves 4 s, and the timer fires after half of that time.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             grace_left_s / 2, self._end_outsiders, get_status
