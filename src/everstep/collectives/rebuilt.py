@@ -99,8 +99,8 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def failure(self) -> BaseException:
         """Return the exception that says why the group cannot be used.
 
-        Each call makes a new exception, because one that is raised twice keeps the frames of its
-        first traceback alive.
+        A PeerLost or StepInterrupted is a new object at each call, because an exception that is
+        raised twice keeps the frames of its first traceback alive.
         """
         failure = self._failure
         if isinstance(failure, PeerLost):
@@ -240,7 +240,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         # The lock does not guard the remaining fields. Only the thread that configures uses them.
         self._helpers: list[threading.Thread] = []
         # A forked child, such as a DataLoader worker, would keep the groups' sockets open after
-        # this process has died. A fork guard releases them in the child. This removes that guard.
+        # this process has died. A fork guard releases them in the child. `close` removes the guard.
         self._remove_fork_guard: Callable[[], None] | None = None
         self._pid = os.getpid()
 

@@ -43,6 +43,7 @@ class StepProbe:
                 os.close(fd)
             raise
         # The worker opens this end of the pipe through /proc, and reads requests for stacks there.
+        # It counts its steps only if this word is set.
         read_end, _ = self._pipe
         self._words[page.W_STEP_PIPE] = read_end
 

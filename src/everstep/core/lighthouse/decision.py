@@ -55,7 +55,8 @@ class RoundView(msgspec.Struct, frozen=True, kw_only=True):
 def count_round(view: RoundView) -> Pending | Lost | Won:
     """Decide from the answers so far.
 
-    This costs O(members), so call it only when no answer is missing.
+    A missing answer gives Pending. But each call costs O(members), so the caller should wait for
+    the last answer instead of calling after each one.
     """
     needed = [m for m in view.current.member_ids if m not in view.suspects]
     missing = [m for m in needed if m not in view.reports]

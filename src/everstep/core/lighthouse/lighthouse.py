@@ -285,7 +285,7 @@ class LighthouseMachine:
         peer.heartbeat = beat
         peer.is_away = beat.is_away
         self._books.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
-        # A member that has got the state since its last Hello or Ready shows that only here.
+        # If the member has got the state since its last Hello or Ready, only a heartbeat tells us.
         if beat.step > 0 and not beat.is_partial:
             peer.holds_state = True
         if has_become_ready and peer.member in self._joiners:
@@ -343,6 +343,7 @@ class LighthouseMachine:
     def _clear_if_progressing(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
         """Clear the suspicion against a stuck member that makes progress again before the Grant.
 
+        The sign of progress is WAITING: the member has reached a collective or awaits a decision.
         Leaving it out could lose the job's state, since it may be the only member that has it.
         """
         state = self._state
@@ -541,8 +542,8 @@ class LighthouseMachine:
             # The last members have all left at one step boundary.
             return True
         reports = state.round.reports if state.round is not None else ()
-        # Every member that passes the last check below is in one of these three collections. It may
-        # be in several, so the sum is an upper bound.
+        # A member counts as gone only if it has departed, is a suspect, or has reported that it has
+        # no state. One member may be in several of these collections, so the sum is an upper bound.
         gone_at_most = len(state.departed) + len(state.suspects) + len(reports)
         if gone_at_most < len(state.current.members):
             # Fast path: nearly every message gets here, so it must not iterate over the members.
@@ -651,7 +652,7 @@ class LighthouseMachine:
         return list(dict.fromkeys([*names, *unheard, *state.missed]))
 
     def is_missed(self, group: str, now: float) -> bool:
-        """Return whether the job waits for this group, or it may hold state outside the quorum."""
+        """Return whether this group is being waited for, or may hold state outside the quorum."""
         state = self._state
         is_outside = group in state.missed and not state.known_as(group)
         return is_outside or group in way_out.missed_groups(state, now)
