@@ -305,7 +305,8 @@ class RefusalCode(str, enum.Enum):
     REPLICAS_DIFFER = "replicas-differ"
     # The group died before the job's end, and came back after it. The others have done its work.
     JOB_FINISHED = "job-finished"
-    # Every member left while the group was joining or away, or the operator gave its state up.
+    # Every member left while the group was joining or away. Or the operator has started a new
+    # history, which discards the state that the group holds.
     JOB_ENDED = "job-ended"
 
 

@@ -4,7 +4,7 @@ This serves `--replica-groups N` and `--replica-group-id`. automatic_groups.py s
 `--replica-groups auto`. Options that contradict each other raise a ConfigError.
 
 A node's *number* is its index among the job's nodes, from `--node-rank` or from the scheduler. Not
-every node has one. A *spare* is a node beyond those that the groups need. With these options,
+every node has one. A *spare* is a node beyond those that the groups need. With replica groups,
 `--nnodes` is the number of nodes in one group, not in the job.
 """
 
@@ -171,7 +171,7 @@ def placement_in_group(
     nodes_max = options.max_nodes
     if groups and node.number is not None:
         # A node that may change groups gets no number, since a node of its new group might have the
-        # same one.
+        # same one. With `ranks=infrastructure` the node keeps a number, since that sets its rank.
         if may_change_group(options, node, groups) and ranks != RankPolicy.INFRASTRUCTURE.value:
             return dataclasses.replace(node, number=None, nodes_started=0)
         return dataclasses.replace(node, number=node.number % nodes_max, nodes_started=0)

@@ -13,8 +13,9 @@ The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
                               exits, since the agent no longer needs it.
     STARTED   to the agent    The script is about to begin.
     IMPORTED  to the agent    The script is importing torch. The message names the environment
-                              variables that the script has changed so far. They decide whether
-                              the next start may use a standby, which imports torch without them.
+                              variables that the script has changed so far. A standby imports torch
+                              before the script can change any variable. So the agent uses these
+                              names to decide whether the next start may use a standby.
     PROBLEM   to the agent    The script or program could not be run. The message says why.
 """
 
@@ -126,9 +127,9 @@ def die_with_parent(pid: int) -> None:
     """
     if _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
-    # The parent may have ended before the prctl() call, and then no signal would come. This process
-    # would then have another parent. A 0 proves nothing: getppid() returns that for any parent
-    # outside of this process's pid namespace.
+    # If the parent has ended before the prctl() call, no signal comes, and getppid() names another
+    # process. But getppid() returns 0 for any parent outside of this process's pid namespace, so a
+    # 0 does not show that the parent has ended.
     if os.getppid() not in (pid, 0):
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -21,9 +21,10 @@ POLL_INTERVAL_S = 0.001
 STARVED_GRACE_S = 0.8
 CHILDREN_MAX = 16
 TEXT_BYTES_MAX = 1 << 20
-# The states of a process, as /proc spells them. GONE has: no entry in /proc, zombie, and dead.
+# The states of a process, as /proc spells them.
 _RUNNABLE = "R"
 _STOPPED = "T"
+# A process is gone if it has no entry in /proc (""), is a zombie ("Z"), or is dead ("X").
 GONE = ("", "Z", "X")
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 

@@ -95,7 +95,8 @@ class BackgroundSave:
                 self._lead()
             else:
                 self._saving.follow()
-                # The job's end waits only for the latest save, so it must outlast the previous one.
+                # At its end, the job waits only for the latest save. So this save must not finish
+                # before the previous save.
                 self._wait_for_previous()
         except GivenUp:
             # The save was cancelled, or it has timed out and `_on_timeout` reports that.
