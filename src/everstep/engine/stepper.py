@@ -120,7 +120,7 @@ class _HandOver:
 
 
 class Stepper:
-    """`begin` opens a step, `append` reduces something in it, and `decide` ends it."""
+    """`begin` begins a step, `append` reduces something in it, and `decide` ends it."""
 
     def __init__(
         self,
@@ -449,7 +449,8 @@ class Stepper:
         If the quorum has partial members, optional reductions are turned off only if that helps
         those members to join. Both of these must hold:
 
-        - Each of them has been in a mismatch before. Its first one may come from a warm-up pass.
+        - Each partial member has been in a mismatch before. A first mismatch does not count, since
+          it may come from a warm-up pass.
         - All scripts have made the same number of reductions of their own. Otherwise they differ in
           more than their forward passes.
 
