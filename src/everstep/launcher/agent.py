@@ -102,7 +102,7 @@ from everstep.monitor.reader import Monitor
 # the wait begins would go unhandled until the next event.
 EVENT_TIMEOUT_S = 1.0
 STANDBYS_MAX = 8
-# A shell gives a program that a signal has ended this exit code, plus the signal's number.
+# If a signal ends a program, a shell reports this base plus the signal's number as the exit code.
 SIGNAL_CODE_BASE = 128
 # The number of recent incidents that are remembered, so that each is logged only once.
 INCIDENTS_MAX = 1024

@@ -197,7 +197,7 @@ class ProgressJudge:
         # Going on without the newcomer costs the others another transfer of their state. So they
         # wait at least as long as the last transfer took.
         floor_s = max(NEWCOMER_S, self._recovery_s.get(member, 0.0))
-        # The limit doubles each time, since some newcomers never get faster.
+        # Some newcomers never get faster, so the limit doubles whenever this member is left out.
         times = self._times_left_out.get(member.replica_id, 0)
         limit = self._learned.seconds(NEWCOMER_FACTOR, floor_s) * 2**times
         waited_s = now - self._awaited_since(laggard)
@@ -219,8 +219,8 @@ class ProgressJudge:
           batches.
         - It evaluates. The limit restarts with each forward pass in eval mode.
         - It may have finished the training, and be saving the final model. This case applies if all
-          waiting groups have rejoined after a failure and count their own steps. Their counts have
-          restarted, so they may be waiting in a step beyond the job's last one (ending.py).
+          waiting groups have rejoined after a failure, and run a loop like `for step in range(n)`.
+          Such a loop starts again at 0, so they may wait in a step past the job's end (ending.py).
         """
         usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
         is_warming_up = beat.steps < STEPS_ENOUGH
@@ -244,7 +244,7 @@ class ProgressJudge:
 
 
 def _is_newcomer(laggard: _Laggard) -> bool:
-    """Return whether the laggard computes its first steps. Evaluating is a deliberate delay."""
+    """Return whether the laggard computes its first steps. An evaluation does not count."""
     beat = laggard.beat
     return beat.steps < STEPS_ENOUGH and beat.activity is Activity.COMPUTING and not beat.section
 

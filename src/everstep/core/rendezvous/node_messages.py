@@ -271,7 +271,7 @@ class LogsShown(msgspec.Struct, frozen=True, tag="logs_shown"):
 
 
 class ExcludeNode(msgspec.Struct, frozen=True, tag="exclude_node"):
-    """Exclude this node's machine from its next join on, until an operator admits it."""
+    """Exclude this node's machine until an operator admits it. This begins at its next join."""
 
     reason: str
 
@@ -350,7 +350,7 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
 
 
 class Seated(msgspec.Struct, frozen=True, tag="seated"):
-    """The lighthouse answers a SeatWish, as soon as a seat is free.
+    """The lighthouse answers a SeatWish: it gives the node a seat, or denies it its old seat.
 
     A node that was given up for dead may get another seat than it had.
     """
