@@ -331,8 +331,7 @@ def lighthouse(args: Namespace) -> None:
 def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
     """Split the value of `--bind`, which may be HOST, HOST:PORT or PORT, into `bind` and `port`.
 
-    The result has `port` only if the value names a port. The caller keeps an option as it was
-    typed if the result lacks its key.
+    The result overrides the options as they were typed. It has `port` only if the value names one.
     """
     # `--bind 0` is short for 0.0.0.0, and is not a port. LighthouseSettings rejects an empty value.
     if bind is None or spelling.unquoted(bind) in ("", "0"):

@@ -36,8 +36,9 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
 class Branch(msgspec.Struct, frozen=True, array_like=True):
     """The quorums that a history has gone through: every id up to `newest` that is in no gap."""
 
-    # The ids of the lighthouse's record of the job, and of the history within that record.
+    # The name of the lighthouse's record of the job.
     lighthouse: str
+    # The name of the history within that record.
     history: str
     newest: QuorumId
     gaps: tuple[Gap, ...] = ()

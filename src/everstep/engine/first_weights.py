@@ -113,8 +113,8 @@ class FirstWeights:
             }
         if module in self._submodules:
             self.stop_watching()
-            # Call `state_dict()` only on the modules. An es.Optimizer searches for its schedulers
-            # at the first such call, and the script may not have created them yet.
+            # Save only the modules. Saving an es.Optimizer would start its search for schedulers,
+            # which the script may not have created yet.
             self._fetch(self._state.save_parts(modules))
 
     def _fetch(self, own_state: dict[str, object]) -> None:

@@ -177,7 +177,8 @@ class Holdings:
         """Have the agent restart the workers as replica groups, unless they may hold parts.
 
         This applies only if the agent has started all workers as one torch.distributed world, as
-        torchrun does. If the agent restarts them, this call does not return (regrouping.py).
+        torchrun does. A script that has called init_process_group() may hold parts, and is left
+        alone. If the agent restarts the workers, this call does not return (regrouping.py).
         """
         has_parts = any(held.declared is Holding.PARTS for held in self._held.values())
         if self._is_placed_by_launcher and not has_parts and not dist.is_initialized():

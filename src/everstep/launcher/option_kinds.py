@@ -1,7 +1,8 @@
 """Parses the values of options that only `everstep run` has, such as the `2:4` of `--nnodes`.
 
 The `Kind`s at the end of this file pair each parser with a description of what it accepts, and
-option_table.py gives each option its Kind. settings/spelling.py has Kind, and the general ones.
+option_table.py gives each option its Kind. The class Kind is in settings/spelling.py, along with
+general Kinds such as COUNT and SECONDS.
 """
 
 import collections

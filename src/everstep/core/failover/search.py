@@ -1,6 +1,7 @@
 """Decides when an agent whose search turned up no council may create one.
 
-A *council* is the agents that have agreed on one lighthouse. This is rule V7 of docs/protocol.md.
+A *council* is the agents that have agreed on one lighthouse. The file implements rule V7 of
+docs/protocol.md.
 """
 
 from collections.abc import Collection, Sequence

@@ -50,9 +50,9 @@ class Vouching:
     def heartbeat(self, own: Heartbeat) -> Heartbeat:
         """Return the group's heartbeat, made from the leader's and the followers' beats.
 
-        The heartbeat shows the activity of one rank. A busy rank comes before a waiting one, so the
-        group counts as WAITING only when all its ranks are. Next comes a rank in a named section
-        (stopwatch.py), and then the rank whose activity has lasted longest.
+        The heartbeat shows the activity of one rank. That rank is chosen among the busy ones, so
+        the group counts as WAITING only when all its ranks are. A rank in a named section
+        (stopwatch.py) is preferred. A tie goes to the rank whose activity has lasted longest.
         """
         beats: list[Heartbeat | RankBeat] = [own, *self.beats.values()]
         busy = [beat for beat in beats if beat.activity is not Activity.WAITING]
