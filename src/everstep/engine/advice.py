@@ -105,7 +105,7 @@ class Advice:
             self._warn(_SAME_BATCHES)
 
     def watch_default_group(self) -> DefaultGroupWatch:
-        """Warn if the script uses torch's default group while the job has other groups."""
+        """Warn if the script uses torch's default group in a job of several replica groups."""
         engine = self._engine
         presence = engine.presence
 

@@ -296,8 +296,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         assert self._diloco is not None
         average = self._diloco.step()
         if average is not None and not average.committed:
-            # The average has aborted, so `_steps_made` falls back to the last committed one, and
-            # `train_step` makes the steps since then again. Rewind the schedulers by as many steps.
+            # The average has aborted, so `train_step` repeats the steps since the last committed
+            # average. Rewind the schedulers by as many steps.
             scheduler_steps = self.lr_schedulers.state_dict()["last_epoch"]
             self.lr_schedulers.load_state_dict(
                 {"last_epoch": scheduler_steps - self._steps_per_commit}

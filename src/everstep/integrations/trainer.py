@@ -49,8 +49,9 @@ def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
     """Return the Manager of a trainer on this device. `arguments` come from the script.
 
     By default the agent starts all workers as one torch.distributed world, since the model might be
-    sharded over them. Under these trainers each holds the whole model. So this asks the agent to
-    restart such workers as replica groups, and in that case it never returns.
+    sharded over them. Under these trainers each worker holds the whole model. So if the workers
+    were started as one world, this asks the agent to restart them as replica groups, and never
+    returns.
     """
     script_chooses_lighthouse_or_group = any(
         arguments.get(name) is not None for name in PLACE_ARGUMENTS

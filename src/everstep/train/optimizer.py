@@ -94,7 +94,8 @@ class Optimizer(torch.optim.Optimizer):
         self._scheduler_counts_at_commit: list[int] = []
         # The number of steps in a row after which the script has also stepped these schedulers.
         self._double_steps_in_a_row = 0
-        # The `_kind` of the job's optimizer, if its state did not fit this one. Otherwise it is "".
+        # If optimizer state from another group or a checkpoint does not fit here, this describes
+        # the optimizer that the state came from (see `_kind`). Otherwise it is "".
         self._mismatched_job_kind = ""
         self._edited_settings = EditedSettings()
         # *Fed* parameters are those whose gradients the script derives from averaged ones.
@@ -226,8 +227,8 @@ class Optimizer(torch.optim.Optimizer):
         the group joins the job, so that no other group has to wait for the search.
         """
         schedulers = self._script_schedulers.find()
-        # The group has not joined yet, so committed batches mean that the script has loaded a
-        # checkpoint by itself. That has overwritten the script's settings, so none are recorded.
+        # Record settings such as `lr`, unless the script has overwritten them by loading a
+        # checkpoint itself. Before the join, only such a load makes `batches_committed` nonzero.
         if self._engine.batches_committed == 0:
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 

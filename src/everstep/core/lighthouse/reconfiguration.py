@@ -98,8 +98,8 @@ class Reconfigurer:
         state = self._state
         self._joiners.pop(member, None)
         if cause in KNOWN_DEAD and member in state.known_members:
-            # The member's group is now *gone*: it certainly holds no state, so the lighthouse does
-            # not wait for it. A living group without state counts as gone too.
+            # A group is *gone* if it certainly holds no state, whether it is dead or alive. The
+            # lighthouse does not wait for such a group.
             state.note_gone(member.replica_id)
         if member in state.suspects:
             return self._add_evidence(member, cause, now)
@@ -699,8 +699,8 @@ class Reconfigurer:
     def stop_awaiting_joiners(self) -> None:
         """Use up the leavers' one wait for joiners.
 
-        Call this when a member is evicted because the leavers have waited too long for its first
-        steps (leaving.py). It comes back as a joiner, and would make them wait a second time.
+        A member is evicted if its slow first steps keep the leavers waiting too long (leaving.py).
+        That member comes back as a joiner. Without this call, the leavers would wait for it again.
         """
         self._has_awaited_joiners = True
         self._joiners_deadline = None
