@@ -91,8 +91,8 @@ class SampleSources:
         self._sources: dict[str, Samples] = {}
         # The number of sources that were made without a name, for each kind, such as "sampler".
         self._unnamed: collections.Counter[str] = collections.Counter()
-        # A row's `weight` is the number of batches that the member's gradients are the sum of. With
-        # 0 they do not count. This is the weight of the last row that `contribution` has combined.
+        # The `weight` of the last row that `contribution` has combined. A weight says how many
+        # batches are summed in the member's gradients. With 0, the gradients do not count.
         self._last_weight = 1
         # The sources' headers in the step at hand. There is one entry for each step header, so a
         # step with several backward passes has several. With a single source the list stays empty.

@@ -109,10 +109,10 @@ class UnevenPasses:
         self._step = _Step()
 
     def may_be_uneven(self, members: Collection[MemberId]) -> bool:
-        """Return whether groups may make different numbers of passes from now on.
+        """Return whether there is now a risk that the groups make different numbers of passes.
 
-        That is so once a group has come or gone, in a loop with several passes in a step. Call this
-        after every commit with the step's members, so that all of them get the same answer.
+        The risk arises once a group has come or gone, in a loop with several passes in a step. Call
+        this after every commit with the step's members, so that all of them get the same answer.
         """
         # A group that leaves lowers the count, and one that starts later has a higher incarnation.
         count_and_newest = [

@@ -87,7 +87,8 @@ class Peer(msgspec.Struct):
 class Roster:
     """The processes that said Hello, by member and by link.
 
-    Links deliver in order, so a peer knows everything that was sent to it before.
+    A member list counts as known to a peer as soon as it is sent. Links deliver in order, so the
+    list arrives before any later message that refers to it.
     """
 
     def __init__(self) -> None:
@@ -321,7 +322,8 @@ class JobState:
         self.seq = 0
         # This is the highest id ever issued.
         self.newest = record.newest
-        # The highest id in the loaded record, or in any Hello since. Issuing one does not raise it.
+        # The highest id in the loaded record, or in any Hello since. Unlike `newest`, this does not
+        # grow when the lighthouse issues an id.
         self.highest_id_seen = record.newest
         self.rounds_opened = 0
         self.history = record.history
