@@ -31,7 +31,7 @@ class WithinGroup:
     """
 
     def __init__(self, membership: Membership, host: str, environ: Mapping[str, str]) -> None:
-        """`membership` describes the ranks of this group. Its quorum id is only a constant.
+        """`membership` describes the ranks of this group. Its quorum id never changes.
 
         `host` is where the other ranks reach this one. `environ` is the environment, in which
         nccl.py checks the settings for NCCL.

@@ -114,8 +114,8 @@ class Option:
     @property
     def is_switch(self) -> bool:
         """Whether the option takes no value on the command line."""
-        # FLAG is the kind for true or false. Without a default, "false" differs from "not given",
-        # and the user must be able to write it. So such an option does take a value.
+        # FLAG is the kind for true or false. A FLAG without a default does take a value, because
+        # the user must be able to say "false", which then differs from "not given".
         return self.kind is FLAG and self.default is not None
 
     @property

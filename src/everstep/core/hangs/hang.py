@@ -480,6 +480,6 @@ def _is_blocked_by(waiter: _Rank, blocker: _Rank, clock: Clock) -> bool:
     # The blocker does not wait now. Either it has not arrived yet, or it has passed this wait. It
     # has passed if it finished a wait after the waiter began to wait. But ranks do not leave a wait
     # at exactly the same time: the waiter may be in this wait before the blocker has left the
-    # previous one. So a wait that ended within `slack_s` still counts as the previous one.
+    # previous one. So a wait that ended up to `slack_s` after `since` counts as the previous one.
     slack_s = clock.limit_s / 2
     return blocker.view.wait_ended_at is None or blocker.view.wait_ended_at <= since + slack_s
