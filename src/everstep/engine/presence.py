@@ -424,7 +424,8 @@ class Presence:
             return
         self._contributed_as = member
         if self.group_rank == 0 and self.replica.has_returned:
-            # A warning shows even if nobody has set up logging, as the failure did.
+            # The user has seen the failure, and should see the return too. A warning shows even if
+            # nobody has set up logging.
             self.log.warning(
                 "this group is back, and contributes again from step %d on (%d groups)",
                 step,

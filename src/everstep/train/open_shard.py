@@ -26,7 +26,7 @@ log = logging.getLogger("everstep")
 
 
 class LoaderState(NamedTuple):
-    """The state of a shard's loader after it has yielded `batches` batches."""
+    """The state of a shard's loader after it has yielded `batches` rounds."""
 
     batches: int
     # The loader's `state_dict()` and a hash of its next batches, serialized by `pack`.
@@ -50,7 +50,7 @@ class OpenShard:
         state_every: int,
     ) -> None:
         self.committed = start_batch
-        # The newest state of the loader. It is taken after every `state_every` batches.
+        # The newest state of the loader. It is taken after every `state_every` rounds.
         self.state: LoaderState | None = None
         self._state_every = state_every
         self._rank = rank
