@@ -224,7 +224,7 @@ class Notifier:
         """Whether this agent can leave the alarm about the job's end to the lighthouse.
 
         It can if the lighthouse was told how the group here has ended, and has answered an earlier
-        poll. That answer shows that it is a lighthouse that hands out alarms.
+        poll. That answer shows that the lighthouse supports alarms.
         """
         return self._lighthouse_knows_end and self._last_answer is not None
 

@@ -6,7 +6,7 @@ they activate none of the rank monitor's timeouts.
 
 Nothing here may ever crash a script. The signal handler of page.py dumps the stacks without the
 GIL, which may crash a process whose threads are running. So a thread of ours dumps them, while it
-holds the GIL. The agent uses the signal only if that thread does not answer.
+holds the GIL. The agent uses the signal only if that thread has started but does not answer.
 """
 
 import atexit

@@ -621,12 +621,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return True
 
     def _warn_of_validation_loop(self) -> None:
+        """Warn once. If the script has only this sampler, assume that it is for training."""
         if self._engine.samples.are_several and not self._has_warned_of_validation:
             self._has_warned_of_validation = True
             self._engine.advice.validates_with_sampler()
 
     def _is_epoch_over(self) -> bool:
-        """Return whether the loop's epoch is over. It ends only right after a committed step."""
+        """Return whether the loop's epoch is over. It ends only right after a committed step.
+
+        If it is over, the engine postpones a due checkpoint until after the end-of-epoch code.
+        """
         return not self._used and self._engine.ends_epoch(self._job_epoch > self._loop_epoch)
 
     def _is_next_block(self, block: list[int]) -> bool:

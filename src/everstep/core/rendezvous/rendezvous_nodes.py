@@ -22,7 +22,7 @@ LIFE_CHARS_MAX = 64
 DURATION_MAX_S = 30 * 86400.0
 REASON_CHARS_MAX = 200
 STACKS_CHARS_MAX = 4000
-# The report of a rank that hangs names at most this many of the ranks that wait.
+# When a rank hangs, the report lists at most this many waiting ranks.
 WAITING_MAX = 16
 
 # All nodes of a rendezvous must agree on these fields of NodeSpec.
@@ -105,7 +105,7 @@ class NodeRoster:
         if node.link is not None:
             self._by_link.pop(node.link, None)
         self.detector.forget(node_id)
-        # Another node may have taken this number while this one was disconnected.
+        # Another node may have taken the infrastructure rank while this one was disconnected.
         number = node.spec.infrastructure_rank
         if number is not None and self._by_infrastructure_rank.get(number) == node_id:
             del self._by_infrastructure_rank[number]
