@@ -94,7 +94,7 @@ class _Progress:
     report: RecoveryReport
     began_at: float
     # Whether the state was *exact*, equal to the donor's in every part, at the end of the last
-    # check. Before the first check, it says the same of the entry.
+    # check. Until the first check, it says whether the state was exact after the entry.
     was_exact: bool
     # The current sweep, or None once the sweeps are over and only checks remain.
     sweep: _Sweep | None
@@ -281,10 +281,10 @@ class CatchUp:
         self._add_to_report(progress, pieces)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
-            # Load the parts that differ, in a tensor or in a *plain value* such as a counter. But
-            # if the state was exact and this check has replaced no weight, each group is assumed to
-            # keep its own plain values. They are then compared only in `new_parts`: the script has
-            # registered those since the entry, so they may still have their initial values.
+            # Load the parts that differ, in a tensor or in a *plain value* such as a counter.
+            # If the state was exact and this check has replaced no weight, plain values may differ:
+            # each group is assumed to keep its own. The exception is `new_parts`. The script has
+            # registered these parts since the entry, so they may still have their initial values.
             compares_all_values = not progress.was_exact or bool(pieces.repairs)
             parts_with_values = own_state.keys() if compares_all_values else self._state.new_parts
             differing = [

@@ -58,7 +58,7 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
         if member in state.return_deadlines or (cause is not None and not state.round.unanswered):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
-            # A stuck member still sends heartbeats, so it is missed since the round opened.
+            # A stuck member still sends heartbeats. For such a member, use the round's opening.
             missed[member.replica_id] = min(heard_at, state.round.opened_at)
     return missed
 

@@ -162,7 +162,7 @@ class ReplicaState:
         # The newest quorums that it has heard of, including those that were only proposed. The
         # lighthouse sends a new member list as a difference from one of these.
         self._known_quorums: dict[QuorumId, Quorum] = BoundedDict(LISTS_KEPT_MAX)
-        # The last quorum that it has left. Its collectives are aborted, so it cannot be re-entered.
+        # The last quorum that it has left. It cannot go back, since the collectives are aborted.
         self._left_quorum: QuorumId | None = None
 
         # -- Its step.
