@@ -395,7 +395,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
     def take_down(self) -> None:
         """Free the group's threads and descriptors.
 
-        That takes up to 20 ms without the GIL, and longer while an operation is stuck.
+        That takes up to 20 ms, during which the GIL is released. A stuck operation makes it longer.
         """
         self.condemn()
         # If there is a timer, the group has been cut already.

@@ -49,8 +49,8 @@ class Standing(enum.IntEnum):
 class Setback(enum.IntEnum):
     """Why a group steps aside."""
 
-    # Its first steps take long. Joining at a bad moment also counts as LATE, because LATE setbacks
-    # never make a group stay out.
+    # Its first steps take long. LATE never makes a group stay out, so it is also used for bad
+    # timing, such as being let in halfway through the others' iteration.
     LATE = 0
     # Its donor could not provide the state.
     NOT_LENT = 1

@@ -121,7 +121,10 @@ class Compare(msgspec.Struct, frozen=True):
 
 
 class Return(msgspec.Struct, frozen=True):
-    """Report Returned when the script begins an iteration. Until then the group does not rejoin."""
+    """Report Returned when the script begins an iteration.
+
+    A group gets this move after it has stepped aside. It does not rejoin until it reports Returned.
+    """
 
 
 Move = Wait | Build | Recover | Reduce | Vote | Compare | Apply | Return
