@@ -22,7 +22,7 @@ from everstep.core.member.replica import JOINER_WAIT_STEPS_MAX
 LENGTHS_KEPT = 3
 # At most this many call stacks of `current_step()` are recorded as a loop's condition.
 STACKS_MAX = 16
-# The maximum number of times that a joiner leaves again because it was let in between entrances.
+# A joiner that is let in mid-iteration leaves again, at most this many times.
 DECLINES_MAX = 3
 
 _Stack = tuple[tuple[CodeType, int], ...]
@@ -92,7 +92,7 @@ class Entrances:
         if self._passage is _Passage.NOTHING:
             self._passage = _Passage.FORWARD
         elif self._passage is _Passage.FORWARD_THEN_ENTRANCE:
-            # A pass follows the entrance within this step, so that was no prefetch for the next.
+            # This pass follows the entrance within the same step. So the entrance was no prefetch.
             self._passage = _Passage.ENTERED
 
     def step_begins(self) -> None:

@@ -41,7 +41,8 @@ def reporting_progress(
         outcome: RecoveryOutcome = RecoveryOutcome.FETCHING, detail: str = ""
     ) -> None:
         seconds = time.monotonic() - began_at
-        # The donors that the fetch has stopped using are copied, since another thread may add more.
+        # These are the donors that the fetch has stopped using. Another thread may add more, so
+        # take a copy.
         lost = dict(fetch.lost)
         done_bytes = fetch.done_bytes
         report = msgspec.structs.replace(

@@ -4,7 +4,7 @@ A *donor* is a member that sends the state to a *joiner*, a replica group that e
 job. It sends a manifest of the state's structure, the tensors' bytes in chunks, and each chunk's
 *digest* (its xxh3_64). A joiner fetches from all donors at once (http_fetch.py):
 
-    GET /manifest                     200 the snapshot's id and manifest, after a digest of both
+    GET /manifest                     200 the snapshot's id and manifest, preceded by their digest
                                       404 nothing is offered yet
     GET /{id}/chunks/{first}-{end}    200 the chunks in [first, end), each followed by its digest
     GET /{id}/digests/{first}-{end}   200 only the digests of those chunks

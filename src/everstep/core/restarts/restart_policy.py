@@ -363,7 +363,8 @@ class RestartMachine:
         if group.alive:
             return []
         if group.is_closed:
-            # If MIN_HEALTHY has let a failure of this node pass, the others have done the work.
+            # The group succeeds even if MIN_HEALTHY has let a failure of this node pass, since the
+            # other nodes have done the work.
             return self._end(group, _SUCCESS)
         if group.failures:
             # The lighthouse will either end the rendezvous round, or close the rendezvous.
