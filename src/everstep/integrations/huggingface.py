@@ -77,8 +77,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     """Replaces methods of a Trainer, of its callback handler, and of its Accelerator.
 
     Each replacement gets the `original` method that it replaces, and then the call's arguments.
-    `Accelerated` has those for the Accelerator. The engine calls the methods of `Checkpoints`, to
-    say which group is the first, and when this group leaves the job.
+    The Accelerator's replacements are in `Accelerated`. The engine calls the methods of
+    `Checkpoints`, to say which group is the first, and when this group leaves the job.
     """
 
     def __init__(self, trainer: Any, manager: Manager) -> None:

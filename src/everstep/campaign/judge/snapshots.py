@@ -2,8 +2,8 @@
 
 replay.py repeats the job's steps in plain PyTorch, and compares its own weights with these files.
 
-Each holds the values of its tensors as float32, one after another. The optimizer's state is in a
-second file, whose name is that of the weights with STATE_SUFFIX.
+A file holds the values of its tensors as float32, one after another. The weights are in one file,
+and the optimizer's state is in another, with the suffix STATE_SUFFIX.
 """
 
 from pathlib import Path

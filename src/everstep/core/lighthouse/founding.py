@@ -151,8 +151,8 @@ class Founding:
             or not state.current.members
         ):
             return []
-        # The groups of the joiners. They are collected only when first needed.
-        restarted: dict[str, None] = {}
+        # The joiners' group names are collected only when first needed.
+        joining_groups: dict[str, None] = {}
         # Every member must either be alive without state, or be dead for certain. The loop returns
         # at the first member that is neither, since that one may still hold the state.
         stateless: list[MemberId] = []
@@ -168,9 +168,9 @@ class Founding:
                 return []
             # The cause is LINK_CLOSED or SUPERSEDED. So the member's state counts as lost only if a
             # new process of its group waits to join.
-            if not restarted:
-                restarted = {joiner.replica_id: None for joiner in self._joiners}
-            if member.replica_id not in restarted:
+            if not joining_groups:
+                joining_groups = {joiner.replica_id: None for joiner in self._joiners}
+            if member.replica_id not in joining_groups:
                 return []
         # The history is kept until some group is here that could go on without it.
         if not self._joiners and not stateless and not state.strangers:

@@ -6,8 +6,8 @@ come back. A *link* is a node's connection to the lighthouse. A rendezvous that 
 more rounds, for example because all its nodes have finished.
 
 Nothing is written to disk. After a restart of the lighthouse, each node reports its round in its
-NodeHello, and the round is restored from these reports. No new round begins until all its nodes are
-back, or until `return_timeout_s` have passed.
+NodeHello, and the round is restored from these reports. No new round begins until all nodes of the
+restored round are back, or until `return_timeout_s` have passed.
 
 A *world* is a job without replica groups, whose nodes all meet in one rendezvous, as with torchrun.
 If its script asks for replica groups, the world is *regrouped*: its rendezvous is closed, and each
@@ -107,7 +107,7 @@ class RendezvousMachine:
         exclusions: Exclusions | None = None,
         vacancies: Vacancies | None = None,
     ) -> None:
-        """The rendezvous of all groups of a job share `exclusions` and `vacancies`.
+        """Each group of a job has its own machine, but all share `exclusions` and `vacancies`.
 
         `exclusions` lists the nodes that are barred from the job. `vacancies` says how many nodes
         each group lacks.
@@ -120,8 +120,8 @@ class RendezvousMachine:
         self._rounds = Rounds(config, self._roster)
         # Only a world that was regrouped has seats.
         self._seats: Seats | None = None
-        # `_answer_contender` keeps a time here for each contender. The key is the contender's
-        # *nonce*, the random id of its process.
+        # For each contender, the time after which a message from the node_id's present owner proves
+        # that the owner lives. The key is the contender's *nonce*, the random id of its process.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # The earliest deadline of any node, as `next_deadline` last computed it. A tick that comes
         # much later shows that the lighthouse's own process was paused.

@@ -4,8 +4,8 @@ Does it train, how fast, who is missing, why, and what happens next? The web pag
 `everstep status`, `top` and `why` show this summary and nothing else, so they never disagree.
 
 The summary has two sources. The *chronicle* (chronicle.py) has a record for each group, built from
-the events. The raw status, called `job` here, is the lighthouse's present state. These of its
-entries need explaining:
+the events. The raw status, called `job` here, is the lighthouse's present state. Its less obvious
+entries are:
 
     members   a row for each process that has connected, whether or not it is in the quorum
     agents    what the agents have reported (node_book.py)
@@ -350,7 +350,7 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     then: Advice = ("Then",)
     if report.get("can_restart"):
         then = advice("Then run `", restart_command(job_id, record.name), "`. Or")
-    # The wait of a minute is for the group's rendezvous, which stays closed for `closed_kept_s`.
+    # The advice says to wait a minute, as the group's rendezvous stays closed for `closed_kept_s`.
     return advice(
         f"`everstep run` does not start it again ({record.agent_action}). Fix the cause. ",
         then,
