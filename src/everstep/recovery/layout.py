@@ -90,7 +90,7 @@ def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]
 
 
 class _CheckOnly(dict[str, torch.Tensor]):
-    """The `tensors` of `check_travels`. Given this type, `_packed_array` copies no array."""
+    """Pass this dict to `_packed` as `tensors`, and numpy arrays are checked but not copied."""
 
 
 def check_travels(state: Mapping[str, object]) -> None:

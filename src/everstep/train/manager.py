@@ -392,9 +392,10 @@ class Manager(FormerMethods):
         """Return this group's rank among the training groups that made the last step.
 
         The rank is None if this group has not joined the job yet, or did not make the last step.
+        Before the job's first step, every group that has joined has a rank.
 
-        Before the job's first step it is the rank among all groups that have joined. Groups that
-        have returned after a failure come last. To log or to save on one rank, use `is_main`.
+        Groups that have returned after a failure come last. To log or to save on one rank, use
+        `is_main`.
         """
         return self._engine.participating_rank()
 

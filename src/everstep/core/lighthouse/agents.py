@@ -95,7 +95,8 @@ class WorkerBook:
         self._ended: dict[str, str] = BoundedDict(KEPT_MAX)
         # For each worker that must be killed, the history that went on without it.
         self._to_kill: dict[str, str] = BoundedDict(KEPT_MAX)
-        # The fields from here to `_late_restart_deadline` serve `is_too_late`.
+        # The fields from here to `_late_restart_deadline` serve `is_too_late`. A *run* is one
+        # launch of the job, with all restarts of its groups.
         # The groups that finished the job, and the links of the agents that were connected then.
         # The *finished run* is over when the last of those agents has gone.
         self._finishers: frozenset[str] = frozenset()
@@ -156,8 +157,8 @@ class WorkerBook:
         - Its group was missing at the end, and it has no agent. Nothing then shows its run, so the
           group's first process to connect is refused, and later ones are not.
 
-        The last two cases hold for LATE_RESTART_S. A group that has finished may always start
-        again: its script trains twice, or it failed when it saved the model.
+        The last two cases hold for LATE_RESTART_S. A group that has finished may always connect
+        again. Its script may have a second training, or may have crashed while saving the model.
         """
         has_agent = any(workers)
         if not has_agent:
@@ -477,9 +478,9 @@ class Agents:
         if workers:
             self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
         # If no connected agent runs the member's workers, and none has reported their end, the node
-        # is probably dead. The exception is a member that only the journal names: its agent may be
-        # alive, and may have restarted it under new worker names. The exception does not hold after
-        # a failover (`without_agent`), since a failover most likely means that a node has died.
+        # is probably dead. For a member that only the journal names, this is less sure: a living
+        # agent may have restarted it under new worker names. So such a member's node is reported
+        # only after a failover (`without_agent`), which most likely means that a node has died.
         expects_agent = self._roster.of(member) is not None or member in self._book.without_agent
         if workers and expects_agent and link is None and not self._book.why_ended(workers):
             self._report_node_lost(group)
