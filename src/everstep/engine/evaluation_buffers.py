@@ -1,8 +1,8 @@
 """Gives all groups the first group's module buffers for an evaluation, and restores them after it.
 
 Buffers such as BatchNorm's statistics may differ among the groups, and a batch's result would then
-depend on which group gets it. Most buffers are equal, though. So two members first exchange
-digests, and then only the buffers that differ (evaluation.py).
+depend on which group gets it. Most buffers are equal, though. So the first group exchanges digests
+with every other group, and then sends only the buffers that differ (evaluation.py).
 """
 
 import contextlib
@@ -53,7 +53,7 @@ class EvaluationBuffers:
     def copy_from_rank_0(self, copies: Copies) -> None:
         """Overwrite the buffers with those of this group's rank 0, which `copies` broadcasts.
 
-        All ranks of the group call this.
+        This is for a group whose ranks each hold a copy of the model. All its ranks call this.
         """
         self._save_originals(self._buffers)
         copies.share(list(self._buffers.values()))

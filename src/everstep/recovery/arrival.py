@@ -56,8 +56,8 @@ class Arrival:
     donor's manifest. For each chunk it writes the bytes into `chunk(index)`, and calls `landed`.
     Then it takes the `state`.
 
-    The bytes may come from any donor, but all digests must come from the donor of the manifest.
-    That is because two donors differ in some bytes: each has its own random number generators.
+    Two donors differ in some bytes: each has its own random number generators. So all digests must
+    come from the donor of the manifest. Bytes from another donor count only if they match.
 
     This class has no lock. Several threads may call `chunk`, `filled` and `own_digest` at once, for
     different chunks. All other calls must come from one thread at a time.
@@ -174,7 +174,7 @@ class Arrival:
             self._written_chunks.add(index)
 
     def may_have(self, index: int) -> bool:
-        """Return whether this member seems to have the chunk, judging by its first bytes."""
+        """Return whether the joiner seems to have the chunk, judging by its first bytes."""
         assert self._manifest is not None
         # A *sample* is a digest of the chunk's first bytes. It is empty if the manifest has none.
         sample = self._manifest.samples[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
@@ -182,7 +182,7 @@ class Arrival:
         return local_parts is not None and sample_of(self._in_host_memory(local_parts)) == sample
 
     def own_digest(self, index: int) -> bytes:
-        """Copy this member's own bytes into a chunk that it `may_have`, and return their digest.
+        """Copy the joiner's own bytes into a chunk that it `may_have`, and return their digest.
 
         If the donor has the same digest, the chunk need not be fetched.
         """
@@ -285,9 +285,9 @@ class Arrival:
         return [self._regions[region][low:high] for region, low, high in self.chunks.pieces(index)]
 
     def _local_parts(self, index: int, max_bytes: int) -> list[torch.Tensor] | None:
-        """Return the first `max_bytes` bytes of this member's own version of a chunk.
+        """Return the first `max_bytes` bytes of the joiner's own version of a chunk.
 
-        Return None if the chunk covers a region that this member lacks, or lays out differently.
+        Return None if the chunk covers a region that the joiner lacks, or lays out differently.
         """
         parts = []
         for region, low, high in self.chunks.pieces(index):

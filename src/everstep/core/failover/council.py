@@ -272,7 +272,7 @@ class Council:
         sender = letter.sender
         if sender.id == self.me.id:
             # This agent has polled itself, under another of its addresses. Mark that address as
-            # tried, but not as empty: the search already counts this node as having no council.
+            # tried. `note_empty` would count this node twice among the nodes without a council.
             self.search.note_silent(view.asked_at)
             return []
         if view.is_answer:

@@ -120,8 +120,8 @@ class Strangers:
             state.stop_missing(name)
             return self._refuse_obsolete(hello)
         out = self._drop_record_if_outdated(hello, branch, now)
-        # A member keeps its place. Any other process gets through here only if a member has the
-        # same state, or a later step of it. admission.py evicts that process, which joins again.
+        # A member passes, and keeps its place. An outsider passes only if a member has the same
+        # state, or a later step of it. admission.py then evicts the outsider, which joins again.
         if state.current is not None and (is_member or self._is_held_by_member(branch)):
             state.stop_missing(name)
             return None, out
@@ -522,7 +522,8 @@ class Strangers:
         assert kept is not None
         for stranger in state.strangers.values():
             if not kept.continues(stranger.branch) and not stranger.branch.continues(kept):
-                # Mark the proposal's id too: the rival may adopt a proposal before its next Hello.
+                # The stranger may enter a proposed quorum before its next Hello. So its branch is
+                # marked up to the newest quorum that it has heard of.
                 newest = stranger.hello.report.newest or stranger.branch.newest
                 state.mark_obsolete(msgspec.structs.replace(stranger.branch, newest=newest))
         out: list[Effect] = [Log("state chosen", {"group": group, "history": kept.history})]
