@@ -84,11 +84,11 @@ class Jobs:
         self._job_of: dict[int, LighthouseJob] = {}
         # Without journals, a job that crashed starts again from these records.
         self._records_of_crashed: dict[str, JournalRecord] = {}
-        # The jobs that were started from a record, and when. For a short time after that, their
-        # rendezvous wait for the nodes to reconnect (rendezvous.py).
+        # The jobs that were started from a record, and when. For a short time after that, each
+        # rendezvous of such a job waits for its nodes to reconnect (rendezvous.py).
         self.restored_at: dict[str, float] = {}
         self.rendezvous = RendezvousServer(settings, self)
-        # The tasks that are closing dropped jobs. A job cannot start again until it is closed.
+        # The tasks that close dropped or crashed jobs. A job cannot start again until it is closed.
         self._closing: dict[str, asyncio.Task[None]] = {}
         # For each job, the orders to its agents (such as kill or restart), and its alarms for
         # people. They are kept outside of the `Job`, so they survive a crash of its state machine,
@@ -364,7 +364,7 @@ class Jobs:
         task.add_done_callback(lambda _: self._closing.pop(job.job_id, None))
 
     def _crashed(self, job: LighthouseJob, error: Exception) -> None:
-        """Drop a job that has met a bug, and close its links.
+        """Remove a job that has met a bug, and close its links.
 
         When its members connect again, the job starts again from its last record, as it does after
         a crash of the whole lighthouse.

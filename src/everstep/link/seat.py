@@ -17,8 +17,8 @@ log = logging.getLogger("everstep.launcher")
 class SeatClient(NodeClient):
     """Asks for a seat. Call `start`, and then `wait_for_seat`.
 
-    The seats are given out by one rendezvous in which all nodes of the job meet. `world` is its
-    name, which takes the place of a group's name. The node gets the seat `preferred` if it is free.
+    The seats are given out by one rendezvous in which all nodes of the job meet. `world` is the
+    name of that rendezvous. The node gets the seat `preferred` if it is free.
 
     The inherited `close` closes that rendezvous, which tells all nodes that training is complete.
     """

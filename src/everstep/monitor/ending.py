@@ -152,7 +152,8 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> _Blame:
     The report then names rank 1, but the signals still go to rank 0.
     """
     # If the ranks' open sections have shown that others wait for the hung rank, no stacks are
-    # needed. `blamed_by` is a rank that has run out of time in such a wait.
+    # needed. `blamed_by` is such a waiting rank. It is set if the hung rank has no limit of its
+    # own, and was judged by the waiting rank's limit.
     if hung.waiting or hung.blamed_by is not None:
         return _Blame(hung.rank, hung.waiting)
     verdicts = {rank: waits_for_others(text) for rank, text in stacks.items()}

@@ -80,6 +80,7 @@ class ChunkPlan:
         self._remaining = self._count
         self._free = deque(chunk for chunk in chunks if chunk not in self.digests)
         # The joiner has these chunks, but has yet to compare their digests with the primary's.
+        # The held chunks are added when a primary is appointed.
         self._unchecked: deque[int] = deque()
         # These chunks came from another donor and failed the check. Only the primary may send them.
         self._only_from_primary: deque[int] = deque()

@@ -18,6 +18,8 @@ from everstep.settings.spelling import SHOWN_CHARS_MAX, Kind, ValueErrorWithHint
 
 THIS_MACHINE = "127.0.0.1"
 PORT_MAX = 65535
+# This leaves room for leading zeros. Longer text is refused before it reaches `int`, which raises
+# an error of its own for thousands of digits.
 PORT_DIGITS_MAX = 10
 # Docker's host name for a container is this many hexadecimal digits. By chance they may all be
 # from 0 to 9, and the name then looks like a number.

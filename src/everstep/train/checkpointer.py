@@ -383,11 +383,14 @@ class Checkpointer(Checkpoints):
         if self._ranks > 1 or self._step_to_save is None or self._latest_save is None:
             return False
         save = self._latest_save
-        # A save that has timed out may still have a call under way that writes into this folder.
+        # A save that has timed out is not repeated: it may still be writing into this folder.
         return bool(save.failure) and not save.is_last and not save.has_timed_out
 
     def _rename_writer(self) -> None:
-        """Keep the next save off the files of the failed one, which may be complete after all."""
+        """Give the Writer a new name, so that the next save uses new file names.
+
+        The failed save may be complete despite its error, so its data must not be overwritten.
+        """
         assert self._writer is not None
         name = files.digest_of(self._writer.name.encode())
         self._writer = dataclasses.replace(self._writer, name=name)

@@ -89,7 +89,7 @@ def of_plain_job(job: Job) -> tuple[str, str]:
         return "running", _sentence(stalls[0])
     if agents.get("groups") and not agents["connected"]:
         return "not training", "no `everstep run` of this job is connected any more"
-    # The rendezvous are listed by group. In a job without groups, all nodes meet in the one for "".
+    # Agents and rendezvous are listed by group. A job without groups is listed as the group "".
     world = job["rendezvous"].get("")
     is_forming = world and world["stage"] == "forming" and not world["closed"]
     if agents.get("groups") and is_forming:
