@@ -49,9 +49,9 @@ class _PredictedWork:
     """An operation that was issued without a comparison, because all members could predict it.
 
     Suppose reduction B followed reduction A last time. All members remember that. So after the next
-    A, a member that comes to B issues it at once. A member that comes to C instead did not predict
-    it, and starts a comparison on the wires. B can then never end, since one member is missing from
-    it. So while `wait` waits for B, it polls the wires for such a comparison.
+    A, a member that comes to B issues it at once. If another member comes to C, which nobody has
+    predicted, that member starts a comparison on the wires. B can then never end, since one member
+    is missing from it. So while `wait` waits for B, it polls the wires for such a comparison.
     """
 
     def __init__(self, work: Work, wires: Wires, what: str) -> None:

@@ -294,8 +294,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         step_counter.total.completed = step - 1
         if loop.batch_progress.current.ready % self._trainer.accumulate_grad_batches:
             # This step had fewer batches than `accumulate_grad_batches`, since the epoch was at its
-            # end. But if a group has died in the step, the epoch goes on. Lightning would then take
-            # the next batch for the middle of an accumulation, and add to the old gradients.
+            # end. But if a group has died in the step, the epoch goes on with that group's samples.
+            # Lightning would then treat the next batch as the middle of an accumulation, and add to
+            # the old gradients.
             self.lightning_module.zero_grad()
         self._update_epoch_length()
         return result

@@ -92,6 +92,7 @@ class FailoverNode:
         self._letters = Letters(target.credentials.job_id, settings.token, self._on_network_event)
         self._endpoint_names = EndpointNames(config.endpoints, self._receive)
         # These two are set only while this agent leads, and are new in each Raft term.
+        # The lighthouse writes its journal to `_state`, which replicates the journal through Raft.
         self._state: CouncilState | None = None
         self._lighthouse: Lighthouse | None = None
         # This is set when this agent has won or lost the lead, so a lighthouse must start or stop.
@@ -345,6 +346,7 @@ class FailoverNode:
         )
 
     def _agent_http_app(self) -> web.Application:
+        """Return the app that answers `force-lead`, and any request that reaches no lighthouse."""
         has_token = self._settings.token is not None
         app = web.Application(
             middlewares=[enforce_limits, refuse_foreign_pages(has_token=has_token)]

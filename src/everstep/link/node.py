@@ -231,9 +231,9 @@ class NodeClient:
 
         Raises LighthouseUnreachable if the lighthouse has been away for the whole join timeout.
         """
-        # Either a link is open, or the first one is still being opened. LinkClient limits the wait
-        # for the first one, by the target's connect timeout.
         if self._link_lost_at is None:
+            # Either a link is open, or the first one is still being opened. LinkClient limits the
+            # wait for the first one, by the target's connect timeout.
             return self._changed.wait(WARN_AFTER_S)
         remaining_s = self._link_lost_at + self._machine.spec.join_timeout_s - time.monotonic()
         if remaining_s <= 0:

@@ -43,7 +43,8 @@ def _failed_save(summary: Summary) -> str:
 def _progress(summary: Summary) -> list[str]:
     """Return the parts of the first line: the state, groups, step, speed and time left."""
     words = [summary.get("headline") or summary["state"].upper()]
-    # If groups are missing, the headline has their count already, as in "DEGRADED: 3 of 4 groups".
+    # If groups are missing, `summary["headline"]` already says how many train, as in
+    # "DEGRADED: 3 of 4 groups".
     headline_counts_groups = summary.get("is_degraded") and summary["training"] < summary["wanted"]
     if summary["wanted"] and not headline_counts_groups and not summary.get("ending"):
         words.append(f"{summary['training']} of {summary['wanted']} groups")

@@ -104,8 +104,8 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
 
     A second in which 3 of 4 groups train adds 0.75 s to `training_s`, and 0.25 s to `missing_s`.
 
-    The three totals may add up to less than the wall time. They leave out the time in which no
-    group was training, and the time of steps that a restart has lost. `lost` calls that remainder
+    The three totals may add up to less than the wall time. They leave out the time in which the
+    whole job was down, and the time of steps that a restart has lost. `lost` calls that remainder
     "restarts of the whole job".
     """
 
@@ -140,9 +140,9 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         """Return the job's time for a member that loads it at `at`. `spent` is its own ledger.
 
         The totals do not cover the gap from `until` to `at`. If the member was already running at
-        `until`, they are taken to come from a living peer that has waited since then. The gap then
-        counts as disturbed. Otherwise the gap is added to no total, and so counts as a restart of
-        the whole job.
+        `until`, this method assumes that a living peer has sent the totals, and has waited since.
+        The gap then counts as disturbed. Otherwise the gap is added to no total, and so counts as a
+        restart of the whole job.
         """
         gap_s = at - self.until
         was_running = 0 < gap_s < spent.total_ms / 1e3
