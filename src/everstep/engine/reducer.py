@@ -204,7 +204,7 @@ class Reducer:
                 )
         if self.differing:
             # The job's state did not fit the module. The script may have changed the module since,
-            # as by pruning. So the engine tries the load again below, which updates `differing`.
+            # as by pruning. So ask for another load, which updates `differing` as the step begins.
             self._engine.live_state.load_again(self._name)
         if self._engine.is_between_steps and not torch.compiler.is_compiling():
             # torch.func may have replaced the parameters with stand-ins. Beginning a step may send,

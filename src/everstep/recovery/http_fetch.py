@@ -453,8 +453,9 @@ class Fetch:
     def _note_stopped(self, donor: _Donor) -> None:
         """Note that the donor's thread has stopped. If it was the primary, appoint another.
 
-        A dropped primary must not be replaced any earlier. Its thread may be in the middle of a
-        check, and would copy our own bytes over a chunk that the others have fetched meanwhile.
+        A dropped primary must not be replaced any earlier. Its thread may still be in
+        `_check_digests`, which copies the joiner's own bytes into chunks. With a new primary,
+        another thread could fetch such a chunk first, and the copy would overwrite what it fetched.
         """
         with self._changed:
             donor.has_stopped = True

@@ -21,8 +21,8 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-# `load_state_dict` tells schedulers apart by their attributes. It ignores these, which only say how
-# far a scheduler has come.
+# `ScriptSchedulers.load_state_dict` matches saved states to schedulers by their attributes. It
+# ignores these two attributes, which only say how far a scheduler has come.
 _STEP_COUNTERS = ("last_epoch", "_step_count")
 
 

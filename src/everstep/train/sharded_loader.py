@@ -168,7 +168,7 @@ class ShardedLoader(Generic[Shard]):
     def _batches(self) -> Generator[Any, None, None]:
         check_not_replaced(self._engine, self, self._name)
         # The script may have left its last loop, as by `break`, with a batch that it did not train
-        # on. That batch is drawn again.
+        # on. Draw that batch again, unless something was trained or reduced since the last vote.
         if not self._engine.has_begun_batch:
             self._rewind()
         while True:
