@@ -19,7 +19,7 @@ from everstep.campaign.storage import Storage
 # for SLOW_STEPS steps.
 LAG_STEPS = 2
 SLOW_STEPS = 4
-# Within this many times `--save-every` steps, a job is expected to save at least twice.
+# A job is expected to save at least twice within this many intervals of `--save-every` steps.
 SAVE_INTERVALS_MAX = 10
 # A checkpoint counts as complete when its files have not changed for this many steps.
 QUIET_STEPS = 2

@@ -88,7 +88,7 @@ class HostedStore:
         # The host's first address decides between IPv4 and IPv6.
         family, *_ = socket.getaddrinfo(bind_host, 0, type=socket.SOCK_STREAM)[0]
         listener = socket.create_server((bind_host, 0), family=family, backlog=MEMBERS_MAX)
-        # Members pass this as `Membership.store`.
+        # The `host:port` to which members connect.
         self.address = joined(listener.getsockname()[:2])
         # Closing the writer makes the reader readable, which stops the server's thread.
         self._stop_writer, stop_reader = socket.socketpair()

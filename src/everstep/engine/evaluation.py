@@ -312,9 +312,9 @@ class Evaluation:
             timeout_s = min(timeout_s, LISTENER_TIMEOUT_S * 2**self.times_stepped_aside)
         deadline = time.monotonic() + timeout_s
         have_begun = self._exchange_bytes("begun", b"", range(self._share_count), timeout_s)
-        # The others announce the beginning, and disconnect without waiting for this listener. If it
-        # arrives later, `_exchange_bytes` returns at once, without a value. So a return before the
-        # deadline counts as a beginning, too.
+        # The others send "begun" and disconnect without waiting, which makes the all-gather fail.
+        # For a listener that comes after that, `_exchange_bytes` returns at once, without a value.
+        # So a return before the deadline also counts as a beginning.
         if have_begun or time.monotonic() < deadline:
             return True
         if may_step_aside and self._quorum is not None:

@@ -117,7 +117,7 @@ class DiLoCo:
         self._fragments = [
             _Fragment(*parameters) for parameters in _split(self._local, [*self._agreed], fragments)
         ]
-        # The first forward pass joins the job, and takes its state over.
+        # The first forward pass joins the job, and takes over the job's state.
         start_step_hook = BeforeForward(weakref.ref(engine), self._before_forward, module)
         module.register_forward_pre_hook(start_step_hook, prepend=True)
         # The lambdas around `state_dict` hide the module and the optimizer from the Manager. Given
@@ -174,7 +174,7 @@ class DiLoCo:
             self._group_gradients = CopiedGradients(copies.siblings, reduce=lambda _: None)
 
     def note_step(self) -> StepResult | None:
-        """Do what `step` does after the optimizer's step, if the script makes that step itself."""
+        """Do what `step` does after the optimizer's step."""
         self.inner_steps += 1
         # The job's step is the number of committed averages. So the fragments take turns, and a
         # fragment whose average has aborted is averaged again next time.

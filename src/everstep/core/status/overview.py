@@ -64,8 +64,8 @@ class RecoveryBook:
     def gone(self, member: MemberId, why: str) -> list[Effect]:
         """Mark the member's recovery as cut short if it is under way, since no report will follow.
 
-        The lighthouse also calls this when the member's link closes. A member without state then
-        leaves its quorum, which ends its recovery.
+        The lighthouse also calls this when the member's link closes. Reconnecting does not continue
+        the recovery: a member that reconnects without state leaves its quorum.
         """
         report = self._reports.get(member)
         if report is None or report.outcome is not RecoveryOutcome.FETCHING:
