@@ -379,8 +379,11 @@ class Recovery:
         """Offer the state to the joiners that the plan names, and wait until all joiners have it.
 
         This rank must not train meanwhile, because it lends its live tensors. It would have to wait
-        anyway, since the step cannot commit before the joiners contribute. Raises StepInterrupted
-        if the barrier fails. Even then, no joiner reads the tensors after this call has ended.
+        anyway, since the step cannot commit before the joiners take part. For a partial member,
+        this waits only until it has enough of the state to run along.
+
+        Raises StepInterrupted if the barrier fails. Even then, no joiner reads the tensors after
+        this call has ended.
         """
         presence = self._presence
         started_at = time.monotonic()

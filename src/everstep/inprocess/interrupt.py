@@ -74,7 +74,8 @@ class _Position(NamedTuple):
 class Interrupter:
     """Calls a function on the main thread, and ends the call on request or when it hangs.
 
-    `call`, `atomic` and the clean-up are for the main thread. Any thread may call the rest.
+    Only the main thread may use `call`, `atomic`, `begin_clean_up` and `finish_clean_up`. Any
+    thread may call the rest.
     """
 
     def __init__(

@@ -95,7 +95,8 @@ def trimmed(text: str) -> str:
 def unquoted(text: str) -> str:
     """Return the text without the blanks, invisible marks and quotes around it.
 
-    This is idempotent, so an agent and its workers get the same value from a variable.
+    Nested quotes are all removed. An agent may pass the result to its workers in a variable, and
+    they must get the same value when they unquote it again.
     """
     text = trimmed(text)
     while len(text) >= 2 and text[0] + text[-1] in QUOTES:

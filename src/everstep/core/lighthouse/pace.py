@@ -87,8 +87,8 @@ class Pace:
         # The seconds since the job's first step, split by what they were spent on.
         self._job_time = JobTime()
         # Each member reports how fast it has seen the job step with all its groups. This is the
-        # best of those reports: the one with the most groups, and among those the one with the most
-        # steps.
+        # best of those reports: the one with the most groups, and among those the one that was
+        # measured over the most steps.
         self._full_pace = FullPace()
         self._saved_at: float | None = None
         self._failed_save: _FailedSave | None = None
@@ -268,8 +268,8 @@ class Stragglers:
     A heartbeat has a member's committed steps, and its total computing time in each *section* (a
     named part of the script). Time spent waiting for others is not included. Two heartbeats that
     are WINDOW_S apart thus give the member's computing time per step, which is compared with the
-    median of the others. A heartbeat costs O(1), and each member costs one search in every
-    WINDOW_S.
+    median of the others. A heartbeat costs O(1). Once every WINDOW_S, each member's time is also
+    inserted into a sorted list.
     """
 
     def __init__(self) -> None:

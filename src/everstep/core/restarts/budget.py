@@ -198,8 +198,9 @@ class AutomaticBudget(RestartBudget):
 
     After `no_progress_max` starts in a row without progress, the group is given up.
 
-    The first restart is immediate. While the group itself makes no progress, the pauses then
-    double, up to half an hour: its node may be broken, and may be repaired.
+    The first restart is immediate. Later ones follow a pause that doubles up to half an hour: the
+    node may be broken, and may be repaired. The pauses begin again from zero after a start that ran
+    for `progress_s`, or committed STEPS_OF_PROGRESS steps.
     """
 
     def __init__(self, policy: BudgetPolicy) -> None:
