@@ -270,7 +270,8 @@ class Drain(msgspec.Struct, frozen=True, tag="drain"):
     """The member asks to leave at a step boundary."""
 
 
-# A Goodbye gives this reason when the script has come to its end.
+# A Goodbye gives this reason when the script leaves and reports no error. The training need not be
+# finished then: the script may have called `Manager.shutdown`, for example.
 DONE = "done"
 
 
@@ -475,8 +476,8 @@ class JournalRecord(msgspec.Struct, frozen=True):
     workers: tuple[tuple[MemberId, tuple[str, ...]], ...] = ()
     # The ranges of quorum ids below `newest` that were skipped (core/branches.py).
     gaps: tuple[Gap, ...] = ()
-    # The state on these branches (sequences of quorums) is obsolete: the job has finished with it,
-    # or the operator has discarded it.
+    # The state on these branches (sequences of quorums) is obsolete: their history has ended, or
+    # the operator has discarded their state.
     closed: tuple[Branch, ...] = ()
     # The step of the checkpoint that `history` began with.
     start_step: int = 0

@@ -223,7 +223,8 @@ def train(manager: es.Manager, scenario: Scenario) -> dict[str, object]:
     losses: list[float] = []
     for result, loss in training.steps():
         # After its restart, the killed group first runs along, and may be left out again if it is
-        # slow. The others commit those steps without it, so here they are neither done nor lost.
+        # slow. The others commit those steps without it, so the killed group counts them neither as
+        # committed nor as lost.
         has_contributed = bool(losses)
         if result.ran_along or (result.is_left_out and not has_contributed):
             continue

@@ -3,7 +3,7 @@
 A joiner's script starts at the beginning of an iteration. So the members admit a joiner only when
 their own scripts are about to begin an iteration too (rule T4b in docs/protocol.md).
 
-Each step is some optimizer's turn, and is noted as one letter. The first optimizer has "A", the
+Each step is noted as one letter, which says whose turn it is. The first optimizer has "A", the
 second "B", and three more letters stand for steps without a known optimizer. An iteration is the
 shortest sequence of letters that repeats:
 
@@ -23,9 +23,11 @@ STEPS_RECENT = 64
 
 # The first optimizer has this letter, and the others have the letters that follow it.
 FIRST_OPTIMIZER = "A"
-# No optimizer has stepped. The script has only reduced tensors of its own, between two steps.
+# The script has reduced tensors of its own between two optimizer steps. Those reductions count as a
+# separate step, with this letter.
 ONLY_REDUCTIONS = "-"
-# The script has voted by itself, and steps an optimizer that the Manager does not know.
+# The script has asked for the vote directly, as with `Manager.should_commit`. It steps an optimizer
+# that the Manager does not know.
 BY_SCRIPT = "!"
 # A GradScaler has skipped the step, so nobody knows whose turn it was. This matches any letter.
 ANY_OPTIMIZER = "?"

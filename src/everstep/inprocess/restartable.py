@@ -114,7 +114,8 @@ class restartable:  # noqa: N801  # used like a function
 
     Call the function on every rank, on the main thread, and before any process group exists. The
     function makes its own, with a plain `init_process_group`. If it has a parameter named
-    `attempt`, that gets the `Attempt`. Once it has returned on all ranks, each gets its own result.
+    `attempt`, that gets the `Attempt`. Each rank gets its own result once the function has returned
+    on all ranks.
 
     When no restart is left, the rank that failed raises what its function has raised, and the
     others raise NotRestarted. A rank whose function raises KeyboardInterrupt, SystemExit,

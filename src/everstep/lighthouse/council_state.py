@@ -91,6 +91,7 @@ class CouncilJournal:
         self._state.write(record)
 
     def __str__(self) -> str:
+        """Say where the journal is kept. The log shows this text if a write fails."""
         return "with the voters"
 
 

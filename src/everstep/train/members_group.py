@@ -239,7 +239,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         self._engine.report_error(RuntimeError(f"{member}, which was to {task}, has failed"))
 
     def _begin_step(self) -> tuple[Sequence[str], int]:
-        """Begin the step, and return its members and this one's place among them."""
+        """Begin a step unless one is open. Return the step's members, and this member's rank."""
         self._engine.start_step()
         members, _ = self._engine.members()
         return members, self.rank()

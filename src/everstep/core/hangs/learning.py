@@ -10,7 +10,7 @@ The table compares the two uses. A *section* is a block of the script in `with e
     who reports          the ranks of its node             the members of the quorum
     the interval         a section, or between heartbeats  computing between two collectives
     who measures it      the rank, in monitor/track.py     the member, which sends it in Heartbeat
-    it is learned after  16 intervals of one rank          10 steps of a member
+    limit learned after  16 intervals of one rank          10 steps of a member
     the factor           5, or --ft-safety-factor          10
 
 The safety factor is an idea of NVIDIA's resiliency extension.
