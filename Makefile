@@ -74,7 +74,7 @@ tests-alone: $(STAMP)
 	$(PY) -m pytest -n 2 --dist worksteal
 
 test-extra: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Prometheus, clusters, emulated GPUs
-	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=600
+	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=1800
 	$(MAKE) --no-print-directory gpu-emulated
 
 test-clusters: $(STAMP) extra-programs ## of those, only Slurm, Kubernetes and the Containerfile; needs root
