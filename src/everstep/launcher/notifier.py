@@ -156,9 +156,9 @@ class Notifier:
             # This is no outage: the lighthouse answers, but it is of release 0.2.0 or does not know
             # the job.
             self._outage_since = None
-            # Do not clear `_last_answer`. Suppose that the job ends while the lighthouse is down.
-            # The next lighthouse never hears of the job, so an agent must report the end itself.
-            # The turn in `_last_answer` says which agent does (`_poll_at_end`).
+            # `_last_answer` is kept even here. A restarted lighthouse does not know a job that has
+            # ended while it was down. An agent must then report the end itself, and the turn in
+            # `_last_answer` says which agent does (`_poll_at_end`).
 
     def _send(self, alarm: Alarm, body: str) -> None:
         assert self._sender is not None

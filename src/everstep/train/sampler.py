@@ -275,8 +275,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._is_iterating = True
         self._prefetched.clear()
         self._stale_batches = 0
-        # The script may have left its last loop, as by `break`, with a batch that it did not train
-        # on. That batch is drawn again.
+        # The script may have left its previous loop, as by `break`, with a batch that it did not
+        # train on. That batch is drawn again.
         if not self._engine.has_begun_batch:
             self._used.clear()
         self._drop_reassigned()
@@ -621,7 +621,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return True
 
     def _warn_of_validation_loop(self) -> None:
-        """Warn once. If the script has only this sampler, assume that it is for training."""
+        """Warn once, if the script has several samplers or loaders. A single one is for training."""
         if self._engine.samples.are_several and not self._has_warned_of_validation:
             self._has_warned_of_validation = True
             self._engine.advice.validates_with_sampler()
