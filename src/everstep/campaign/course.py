@@ -110,7 +110,7 @@ def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, 
 
 
 def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:
-    # If the contender's number of failures is None, it meets the whole schedule.
+    # `contender.failures` limits the number of failures. None selects the whole schedule.
     schedule = job.plan.schedule[: job.contender.failures]
     written_at = time.monotonic()
     for number, planned in enumerate(schedule, start=1):

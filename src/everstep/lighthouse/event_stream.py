@@ -168,9 +168,9 @@ class EventStreams:
         """Write the events after `cursor`, or a `resync` if the log does not have that cursor."""
         # A line that begins with a colon is a comment, which the reader ignores.
         await write(response, b": everstep events\n\n")
-        # A `resync` event says why it was sent. At the first read, the reader has come with no
-        # cursor, or with one that this log does not have. At a later read the cursor was valid
-        # before, so the log has been replaced, or has discarded the reader's next event.
+        # A `resync` event says why it was sent. If the first read needs a `resync`, the reader has
+        # come with no cursor, or with an unknown one. If a later read needs a `resync`, the log has
+        # been replaced, or has discarded the reader's next event.
         first_reason = "the log does not reach back so far" if cursor else "subscribed"
         later_reason = "the lighthouse started this job again, or the reader fell behind"
         is_first_read = True

@@ -24,7 +24,7 @@ from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import Subscription
 from everstep.settings.config import job_token, manager_settings, named_job
 
-# `line` leaves these fields out of an event's details. `everstep events --json` shows them.
+# The function `line` omits these fields from an event's details. `everstep events --json` has them.
 NOT_SHOWN = ("kind", "job_id", "cursor", "at", "snapshot", "stacks")
 
 

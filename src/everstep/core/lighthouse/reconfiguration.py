@@ -98,8 +98,8 @@ class Reconfigurer:
         state = self._state
         self._joiners.pop(member, None)
         if cause in KNOWN_DEAD and member in state.known_members:
-            # A group is *gone* if it certainly holds no state, whether it is dead or alive. The
-            # lighthouse does not wait for such a group.
+            # The group certainly holds no state now. The lighthouse notes such a group as *gone*,
+            # and does not wait for it.
             state.note_gone(member.replica_id)
         if member in state.suspects:
             return self._add_evidence(member, cause, now)
@@ -127,8 +127,8 @@ class Reconfigurer:
         """Act on more evidence against a member that is a suspect already."""
         state = self._state
         self._revise_cause(suspect, cause)
-        # Usually a round waits for no suspect. The exception is that all members had fallen silent
-        # together (see `ready`). Evidence that the suspect will not return ends that wait.
+        # A round waits for a suspect only if all members have fallen silent together (see `ready`).
+        # Evidence that the suspect will not return ends that wait.
         if state.round is None or suspect not in state.round.unanswered:
             return []
         if cause not in WILL_NOT_RETURN:
@@ -360,10 +360,10 @@ class Reconfigurer:
         raise AssertionError("unreachable")
 
     def _may_evict_last_holder(self, survivors: tuple[MemberId, ...]) -> bool:
-        """Return whether all survivors have lost their links, while a suspect still has its own.
+        """Return whether a Grant risks evicting the last member that holds the state.
 
-        The survivors may have died after they answered. Then only that suspect holds the state, and
-        a Grant would evict it.
+        The risk exists if all survivors have lost their links, while a suspect is still connected.
+        The survivors may have died after they answered. Then only that suspect holds the state.
         """
         is_connected = self._roster.is_connected
         if any(map(is_connected, survivors)):
