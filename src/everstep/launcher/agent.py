@@ -133,11 +133,10 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     ):
         lighthouse = access.url
         settings = dataclasses.replace(settings, meeting=access.meeting)
-        # A plain world, or groups that the command line names, run in the `else` branch. The code
-        # after that branch runs automatic groups, which the option or the script has asked for.
         if settings.has_automatic_groups:
             why = "--replica-groups auto"
         else:
+            # Run a plain world, or the groups that the command line names.
             if settings.replica_groups:
                 log_which_node_is_needed(settings)
             if settings.replica_groups and access.hosted is not None:
@@ -151,6 +150,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
                 "this script trains copies of one model, so its workers start again with "
                 "--replica-groups auto"
             )
+        # The option or the script has asked for automatic groups.
         log.info("%s: %s", why, automatic_groups.described(settings))
         if automatic_groups.has_several_nodes(settings):
             log_which_node_is_needed(settings)

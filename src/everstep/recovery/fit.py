@@ -15,8 +15,8 @@ from everstep.recovery.sharded import is_sharded, local_of, sharded_node
 
 # The maximum number of differences that an error message lists.
 NAMED_MAX = 3
-# A *part* is a top-level entry of the state. Within these parts, a missing or an extra key is an
-# error.
+# A *part* is a top-level entry of the state. Within the parts named here, a missing or an extra key
+# is an error.
 SAME_KEYS_UNDER = frozenset({"model"})
 # A donor that cannot send its state sends `{REFUSAL: reason}` instead.
 REFUSAL = "everstep.refusal"

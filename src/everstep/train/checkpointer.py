@@ -139,8 +139,8 @@ class Checkpointer(Checkpoints):
     def failure(self) -> str | None:
         """Why this process could not write the job's last checkpoint, or None.
 
-        Read it after the `with` block. After such a failure `everstep run` exits with 1. To get the
-        same under another launcher, end the script with `sys.exit(checkpointer.failure)`.
+        Read it after the manager's `with` block. After such a failure `everstep run` exits with 1.
+        To get the same under another launcher, end with `sys.exit(checkpointer.failure)`.
         """
         return self._failure
 
@@ -398,7 +398,7 @@ class Checkpointer(Checkpoints):
     def _report_outcome(self, last_step: int) -> None:
         """Tell `everstep run` whether the last step is saved. If not, `everstep run` exits with 1.
 
-        Nothing is raised here, since the script may still save its model after the `with` block.
+        Nothing is raised here, since the script may still save its model after the manager ends.
         Without `everstep run`, the failure is printed once more when the process exits.
         """
         if self._latest_save is not None:

@@ -7,8 +7,8 @@
 - A file that a user has added is never deleted.
 - Any error of the storage ends the pruning at once.
 
-`subfolder` is where the job saves, or "" for the folder itself (ownership.py). `job` is the job's
-name, which it writes into each of its checkpoints (files.py).
+The argument `subfolder` is where the job saves, or "" for the folder itself (ownership.py). The
+argument `job` is the job's name, which it writes into each of its checkpoints (files.py).
 """
 
 import enum
