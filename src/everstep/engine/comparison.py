@@ -221,8 +221,8 @@ class Comparison:
         """Find out why the digests differ. `names` has the members' names, in rank order.
 
         This reads all weights, and exchanges those that differ. Call it before the optimizer steps,
-        since the gradients are evidence. If a peer is gone it raises StepInterrupted or PeerLost,
-        and nothing has changed here.
+        since the step's gradients help to tell rounding from a real difference (rounding.py). If a
+        peer is gone it raises StepInterrupted or PeerLost, and nothing has changed here.
         """
         layout = self._parameters.look_again()
         # First find the last step at which the weights were known to be equal. The message names

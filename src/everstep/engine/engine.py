@@ -478,8 +478,8 @@ class Engine:
         self._entrances.step_begins()
         if self.stepper.begin():
             self._main_rank.step_begun(self.presence, self.stepper.current_beginning())
-            # If this group has just been let in, in the middle of the others' iteration, it would
-            # stay one backward pass behind them. So it leaves again, and enters at another step.
+            # A group that was let in during the others' iteration leaves again, and enters at
+            # another step. If it stayed, its script would remain one backward pass behind theirs.
             if self._entrances.declines_entry() and self.runs_along_now:
                 self.stepper.along.step_aside(_LET_IN_MID_ITERATION, Setback.LATE)
         self.live_state.load_late()
@@ -700,7 +700,7 @@ class Engine:
         self._entrances.step_made()
         self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
         self._turns.take(turn)
-        # Warn if the script's loop has a fixed start, although this process began after step 0.
+        # Warn of a loop like `for step in range(1000)`, if this process began after step 0.
         self.own_count.check_loop(self.known_step(), self.presence)
         self.uneven_passes.close(holds_state=not self.runs_along_now)
         self.modules.average_gradients()

@@ -83,8 +83,8 @@ def has_just_begun(state: JobState, now: float) -> bool:
     if state.ended or now >= state.began_at + state.config.return_timeout_s:
         return False
     if state.current is None:
-        # `is_successor` says that the job had another lighthouse before this one. An epoch above 1
-        # shows that, since each start raises it. If the journal is lost, only strangers show it.
+        # A successor is a lighthouse whose job had another one before. Its epoch is above 1, since
+        # each start raises the epoch. If the journal is lost, strangers are the only sign.
         is_successor = state.epoch > 1 or bool(state.strangers)
         return state.are_holders_unknown or (is_successor and bool(missed_groups(state, now)))
     # There is a quorum. The job waits for its unheard members if a failure round misses a group, or
