@@ -235,7 +235,7 @@ class Stepper:
         """Settle again if a failure has come since the current attempt was begun.
 
         `manager.evaluate` calls this, since other members may be blocked in that attempt until this
-        one builds the new process group.
+        member builds the new process group.
 
         Between two attempts nobody is blocked, and this does nothing. It must not begin an attempt,
         which may save or lend the state: the script may have swapped in other weights to evaluate.
@@ -456,6 +456,7 @@ class Stepper:
 
         If nothing is turned off, this returns.
         """
+        # This member's operation is *needed* unless it is an optional reduction.
         is_needed = int(not self._journal.awaits_optional)
         is_first_difference = self.along.is_partial and not self.along.has_differed
         numbers = [is_needed, int(not is_first_difference), *extremes(self._attempt.own_reductions)]

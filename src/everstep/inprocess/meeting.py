@@ -129,9 +129,9 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     sock.setblocking(True)
     # Set TCP_NODELAY, and the options that detect a dead connection.
     set_tcp_options(sock)
-    # This rank may later host the store of a call, so find the address at which the others reach
-    # it. If it runs on the server's host, that is the server's address. Otherwise it is the local
-    # address of this connection.
+    # Find the address at which the others reach this rank, since it may later host the TCPStore for
+    # the function's process groups. On the server's host, use the server's address. On any other
+    # host, use the local address of this connection.
     own_host, *_ = sock.getsockname()
     servers_host, *_ = sock.getpeername()
     # The two may differ on one host: Debian resolves the host's own name to 127.0.1.1, and a

@@ -45,8 +45,9 @@ GPU_FIELDS = "index,name,ecc.errors.uncorrected.volatile.total,clocks_throttle_r
 class Subject(enum.Enum):
     """What a finding is about. A fatal finding does not always count against the machine.
 
-    An agent tolerates a wrong CLOCK, and the errors that ONE_GPU had before the agent began.
-    `everstep doctor --node` ignores the LIGHTHOUSE.
+    - CLOCK: an agent tolerates a wrong clock.
+    - ONE_GPU: an agent tolerates the errors that a GPU had before the agent began.
+    - LIGHTHOUSE: `everstep doctor --node` ignores these findings.
     """
 
     CLOCK = enum.auto()
