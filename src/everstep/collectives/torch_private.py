@@ -49,8 +49,9 @@ QUICK_LOAD_CHILDREN_MAX = 128
 # `init_process_group` makes one group per process and never replaces it. We need a new group for
 # each quorum, at any time, and on an address of our choice.
 #
-# A subclass of `Store`: Gloo asks a store where the other ranks listen. torch's TCPStore looks
-# names up in the DNS (see store.py), so ours answers with what the members have gathered.
+# A subclass of `Store`: Gloo asks a store where the other ranks listen. torch's TCPStore can
+# stall on DNS lookups (see store.py). So the members exchange their addresses without it, and our
+# subclass hands the addresses to Gloo.
 
 
 class TorchWork(Protocol):

@@ -153,9 +153,11 @@ class Entrances:
     def ends_iteration(self) -> bool | None:
         """Return whether the next step begins an iteration, or None if the entrances do not tell.
 
-        The result is None if the next entrance cannot be predicted, and also when every step has an
-        entrance. For example, a GAN may draw one batch for its critic and one for its generator. It
-        then passes two entrances, but only one begins an iteration.
+        The result is None if the next entrance cannot be predicted.
+
+        It is also None if every step has an entrance, since the loop may still have several steps.
+        A GAN may draw one batch for its critic's step, and another for its generator's step. Both
+        draws count as entrances, though only the first is at the top of the loop.
         """
         steps = self._steps_to_entrance
         if steps is None or self._iteration_lengths[0] == 1:

@@ -144,7 +144,7 @@ class ScriptSchedulers:
 
         Schedulers of one class may be numbered differently in each process. If a warm-up and a
         decay are both a LinearLR, "LinearLR 0" may be the warm-up here and the decay in `state`. So
-        each scheduler takes, of the states of its class, the one with the most equal attributes.
+        each scheduler takes the saved state of its class that best matches its own attributes.
         """
         schedulers = self.find()
         unclaimed = {name: state[name] for name in schedulers}
