@@ -142,7 +142,8 @@ class NodeHealth:
         if not faulty:
             return ""
         time.sleep(self._pause_s)
-        # The texts may differ between the checks, as when a GPU's count of errors rises.
+        # Findings are matched by `what` alone. Their `detail` may differ between the two checks, as
+        # when a GPU's count of errors rises.
         persistent = [
             f"{finding.what}: {finding.detail}"
             for finding in self._find_faults()

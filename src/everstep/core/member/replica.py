@@ -192,7 +192,7 @@ class Replica(ReplicaState):
     def tick(self, now: float) -> list[Effect]:
         """Do what is due: send a heartbeat, report a failure again, step aside, or leave.
 
-        A group that was asked to leave does so here if its grace period ends within a step.
+        A group that was asked to leave does so here if its grace period ends before its step does.
         """
         out: list[Effect] = []
         if self._next_beat_at is not None and now >= self._next_beat_at:
@@ -766,8 +766,9 @@ class Replica(ReplicaState):
     def _compared(self, event: Compared, now: float) -> list[Effect]:
         """Handle the result of comparing the weights, after a vote has shown that some differ.
 
-        If this group's weights are right, the step now commits or aborts by the deferred vote. A
-        group whose weights differ from those of most others drops its state instead (T4a).
+        That vote's outcome has waited in `deferred_vote`. If this group's weights are right, the
+        step now commits or aborts as voted. A group whose weights differ from those of most others
+        drops its state instead (T4a).
         """
         ended = self.deferred_vote
         if ended is None or not self._is_live(event.quorum_id):
