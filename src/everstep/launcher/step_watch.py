@@ -30,8 +30,8 @@ from everstep.monitor.reader import Monitor
 from everstep.monitor.step_probe import StepProbe, samples_of
 
 POLL_S = 1.0
-# A short stall limit needs faster polls, so that this many fit into it: with a limit of 3 s, the
-# watch polls every 0.3 s. It never polls faster than every 0.1 s.
+# The watch polls at least this many times within the stall limit: with a limit of 3 s, it polls
+# every 0.3 s. But it never polls faster than every 0.1 s.
 POLLS_PER_LIMIT_MIN = 10
 # After this many steps without a Manager, the script is assumed to train without one.
 STEPS_OF_TRAINING = 10

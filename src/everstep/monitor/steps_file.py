@@ -28,7 +28,7 @@ class Progress(NamedTuple):
     steps: int
     # The job's step number at this process's last commit.
     reached: int
-    # The script has left its Manager without an error, and its group had not been asked to leave.
+    # The script's Manager has ended without an error, and the group had not been asked to leave.
     is_done: bool
     # The group was asked to leave the job (drained), or had left it before the script was done. So
     # the end of this worker does not mean that the training is done.
@@ -70,7 +70,7 @@ class StepsFile:
         self._write(_FIELDS.pack(self._steps, step, False), offset=0)
 
     def finish(self) -> None:
-        """Note that the training is done: the script has left its Manager without an error."""
+        """Note that the training is done: the script's Manager has ended without an error."""
         self._write(b"\1", _DONE_OFFSET)
 
     def depart(self) -> None:

@@ -2,7 +2,7 @@
 
 Each rank records its heartbeats and its open *sections* (named parts of the script) in a page of
 shared memory (monitor/page.py). Polling that page and /proc gives a `View` of the rank. Its limits
-(timeouts) are either configured or learned (limits.py).
+(timeouts) are *given* by the user, *calculated* by the script, or *learned* (limits.py).
 
 The *monitor* (monitor/reader.py, in the agent) does the polling. It asks `HangJudge.due` which
 ranks to poll, and passes their views to `receive`, which judges them and schedules the next poll.
@@ -264,8 +264,8 @@ class HangJudge:
     def receive(self, views: Mapping[int, View], now: float) -> list[Finding]:
         """Judge the views of these ranks.
 
-        `now` must be measured before any view was read. A later time could make a section look
-        overdue that has ended in time, just after its view was read.
+        The caller must take `now` before it reads any view. A section may end in time just after
+        its view was read, and a later `now` could make that section look overdue.
         """
         watched = [self._ranks[number] for number in views if number in self._ranks]
         polled = [rank for rank in watched if not rank.is_hung]

@@ -286,9 +286,9 @@ class Admission:
         out += self._reconfigurer.clear_suspicion(member, "it connected again")
         # Bring the member up to date with what has happened while its link was down.
         if state.round is not None and peer.hello.round > state.round.id:
-            # The member has answered a round with a higher id, from an earlier lighthouse whose
-            # clock was ahead, and would ignore the open round. `Strangers.judge` has raised the
-            # epoch since, so a new round gets an id that the member accepts.
+            # The member would ignore the open round, because it has answered a round with a higher
+            # id. That round came from an earlier lighthouse whose clock was ahead. A new round gets
+            # an id that the member accepts, because `Strangers.judge` has just raised the epoch.
             why = f"{member} knows round {peer.hello.round}"
             out += self._reconfigurer.open_round(
                 state.current_suspects(), Cause.OUT_OF_STEP, why, now

@@ -186,7 +186,7 @@ class LighthouseMachine:
             out += self._reconfigurer.give_up_waiting(now)
         if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
             self._advice_withheld_until = None
-            # An open round works out again why it waits, and now includes the advice.
+            # If a round is open, `try_grant` tells the members again why it waits, now with advice.
             if self._is_advice_withheld:
                 out += self._reconfigurer.try_grant(now)
         propose_at = self._reconfigurer.next_deadline()
@@ -500,8 +500,8 @@ class LighthouseMachine:
         self._joiners.pop(peer.member, None)
         self._detector.forget(peer.member)
         out: list[Effect] = []
-        # A peer that is neither known nor a joiner was removed by a proposal. MEMBER_LEFT was
-        # published when that proposal was adopted.
+        # Skip the event for a peer that a proposal has removed: its MEMBER_LEFT was published when
+        # that proposal was adopted.
         if peer.member in state.known_members or was_joiner:
             left = of_member(
                 EventKind.MEMBER_LEFT, peer.member, quorum=state.current, evidence=message.reason
@@ -534,7 +534,7 @@ class LighthouseMachine:
         return self._end_job(now)
 
     def _has_everybody_gone(self) -> bool:
-        """Return whether the members have left on purpose, so that nobody remains to train."""
+        """Return whether nobody remains to train, and at least one member has left on purpose."""
         state = self._state
         if state.current is None:
             return False
