@@ -89,7 +89,8 @@ class Siblings:
         """Return every rank's value. `meanwhile` is called periodically during the wait.
 
         Calls without a `name` are matched by their order, so every rank must make them. A call with
-        a `name` is matched by that name, so it does not upset the order if some ranks skip it.
+        a `name` is matched by that name instead. Give a name if some ranks may never make the call,
+        as after an eviction. The other ranks must then end their wait by raising in `meanwhile`.
         """
         key = f"{_KEY_PREFIX}{name or next(self._gather_numbers)}"
         membership = self._membership

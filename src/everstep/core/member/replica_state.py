@@ -315,8 +315,8 @@ class ReplicaState:
         if self._next_beat_at is not None:
             stopwatch.note_heartbeat(self._next_beat_at, now)
         if not self.holds_state:
-            # Each heartbeat without state moves this deadline on. So the report is repeated until
-            # every rank has its part of the state, and for REPORT_REPEAT_S after that.
+            # Heartbeats repeat the latest report of a fetch until every rank has its part of the
+            # state, and for REPORT_REPEAT_S after that.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None
@@ -472,8 +472,8 @@ class ReplicaState:
             self.lineage if self.holds_state else None,
             self.attempt,
             self.units,
-            # A member that is to leave lets nobody run along, since a pause for the whole transfer
-            # hands its state over sooner.
+            # A member that is to leave lets nobody run along. The quorum then pauses for the
+            # transfer, so the joiners have the state sooner.
             runs_along=self.runs_along and not self.wants_to_leave,
             is_partial=self.is_partial,
             has_older_state=self._has_older_state,
