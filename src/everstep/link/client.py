@@ -48,7 +48,7 @@ STABLE_LINK_S = 1.0
 # time out, and would hide the real error. So the overall timeout may be exceeded by this much.
 DIAL_TIMEOUT_MIN_S = 1.0
 QUEUE_MESSAGES_MAX = 1024
-# The maximum number of addresses to try, once `_try_other_doors` has added some.
+# Under failover the client also tries the job's other nodes, up to this many addresses in all.
 URLS_MAX = 16
 # A warning is logged after this long without a link. The delay gives a lighthouse that starts
 # together with this process the time to begin listening.

@@ -151,9 +151,9 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> _Blame:
     limit first. The stacks then show that only rank 1 is outside of a collective, so it is blamed.
     The report then names rank 1, but the signals still go to rank 0.
     """
-    # If the ranks' open sections have shown that others wait for the hung rank, no stacks are
-    # needed. `blamed_by` is such a waiting rank. It is set if the hung rank has no limit of its
-    # own, and was judged by the waiting rank's limit.
+    # No stacks are needed if the open sections have shown that others wait for the hung rank. Two
+    # fields show that. `waiting` lists such ranks. `blamed_by` names a waiting rank whose limit was
+    # applied to the hung rank, which has no limit of its own.
     if hung.waiting or hung.blamed_by is not None:
         return _Blame(hung.rank, hung.waiting)
     verdicts = {rank: waits_for_others(text) for rank, text in stacks.items()}

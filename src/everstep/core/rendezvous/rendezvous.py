@@ -157,8 +157,8 @@ class RendezvousMachine:
             if self._exclusions.admit(event.node):
                 out.append(Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node)))
         elif isinstance(event, StopSeating):
-            # Ignore the stop if no node is here. The seats would remember it, and would stop the
-            # nodes of the job's next run.
+            # Ignore the stop if no node is here. Otherwise the seats would remember the stop, and
+            # apply it to the nodes of the job's next run.
             if self.is_seating:
                 assert self._seats is not None
                 out += self._seats.end(event.why, is_stopped=True)
@@ -406,7 +406,7 @@ class RendezvousMachine:
         if self._exclusions.nodes:
             out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
         if self._is_from_before_restart(hello) and now < self._return_window_ends_at:
-            # This lighthouse has lost its memory, so other nodes will come back, too.
+            # The hello shows that the lighthouse has restarted. Wait for the other nodes, too.
             self._return_deadline = self._return_window_ends_at
         if hello.wish is None:
             return out + self._restore_node(node, hello, now)

@@ -142,7 +142,7 @@ class RestartBudget:
         return f"restart {self.used} of {self._policy.max_restarts}"
 
     def _check_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
-        """Apply the limit `no_progress_max` to a failed start. Return None if it is not reached."""
+        """Count a failed start. Return a refusal at the limit `no_progress_max`, and else None."""
         furthest_step = self._furthest_step.get(group, 0)
         if reached > furthest_step:
             self._furthest_step[group] = reached
