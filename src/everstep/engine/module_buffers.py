@@ -132,7 +132,7 @@ class ModuleBuffers:
     def _stage(self, tensors: dict[int, torch.Tensor]) -> "_Staging":
         """Return the staging area, with the values of these tensors in it."""
         if self._staging is None:
-            # If a validation made it in inference mode, later training passes could not write it.
+            # A validation may call this in inference mode, but training must write the area too.
             with torch.inference_mode(mode=False):
                 self._staging = _Staging(self._layout, self._device)
         if tensors:

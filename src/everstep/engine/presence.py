@@ -289,8 +289,8 @@ class Presence:
         goodbye = None
         with self.changed:
             is_departing = self.replica.is_departing
-        # A group that was asked to leave has not finished the training. Its script ends with the
-        # exception GroupDrained, but `Manager.leave_with_script` does not pass that on as `error`.
+        # A group that was asked to leave has not finished the training, even if `error` is None.
+        # Its script ends with GroupDrained, which `Manager.leave_with_script` does not pass on.
         if is_departing:
             self.steps_file.depart()
         elif error is None:

@@ -227,8 +227,8 @@ class Monitor:
 
     def _end_hung_rank(self, hung: Hung, now: float) -> Finding:
         ended = self._terminator.end(hung, self._ranks)
-        # The ended rank may only have waited for another rank, the culprit. If it is the culprit
-        # itself, the ranks that waited for it are not at fault, so their timeouts start again.
+        # The *culprit* is the rank that has caused the hang, which need not be the ended rank. Once
+        # the culprit is ended, the ranks that waited for it start their timeouts again.
         if ended.culprit == ended.rank:
             self._judge.excuse([rank for rank, _ in ended.waiting], now)
         return ended
