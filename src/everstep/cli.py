@@ -602,8 +602,8 @@ def page(args: Namespace) -> None:
     target = _target(args)
     if addresses.as_page(target.url) is not None:
         # The given address ends in /jobs/NAME, so the user may have passed a job's web page instead
-        # of the lighthouse. But a proxy may also serve a lighthouse at such a path. So we ask it
-        # for its status. If it is a web page, that raises an error which explains the mistake.
+        # of the lighthouse. But a proxy may also serve a lighthouse at such a path. So we request
+        # the status. For a web page, the request raises an error that explains the mistake.
         lighthouse_status(target)
     token = target.credentials.token
     key = ""

@@ -123,8 +123,8 @@ class Follower(ReplicaState):
     def beat(self, now: float) -> RankBeat:
         """Return what this rank's training thread does, for the group's heartbeat."""
         heartbeat = self.heartbeat(now)
-        # This schedules no beat. But if the next call of `heartbeat` comes long after
-        # `_next_beat_at`, it concludes that the process was paused.
+        # A follower uses `_next_beat_at` only to detect pauses: if the next beat comes long after
+        # that time, `heartbeat` concludes that the process was paused.
         self._next_beat_at = now + self.beat_interval_s
         return RankBeat(
             heartbeat.activity,

@@ -91,7 +91,7 @@ class EventKind(str, enum.Enum):
     RECOVERY_STARTED = "recovery-started"
     # A recovery's connection failed. This is sent the first time, and whenever `retries` doubles.
     RECOVERY_RETRIED = "recovery-retried"
-    # A part arrived damaged, and is fetched again. It is sent whenever `digest_errors` doubles.
+    # A part arrived damaged, and is fetched again. The event repeats when `digest_errors` doubles.
     RECOVERY_DIGEST_ERROR = "recovery-digest-error"
     # A recovery has ended, and `outcome` is done, failed or cut-short. The event has its totals.
     RECOVERY_ENDED = "recovery-ended"

@@ -105,8 +105,8 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     A second in which 3 of 4 groups train adds 0.75 s to `training_s`, and 0.25 s to `missing_s`.
 
     The three totals may add up to less than the wall time. They leave out the time in which the
-    whole job was down, and the time of steps that a restart has lost. `lost` calls that remainder
-    "restarts of the whole job".
+    whole job was down, and the time of steps that a restart has lost. The method `lost` reports
+    that remainder as "restarts of the whole job".
     """
 
     # The Unix time at which the job's first step began. It is 0 until a step has committed.
