@@ -126,7 +126,7 @@ class Probe:
         optimizer.register_optimizer_step_post_hook(lambda it, *_: self._after_step(it))
 
     def watch_votes(self, engine: Any) -> None:
-        """Wrap Everstep's `Engine.decide`, which holds the vote on a step, to learn its outcome."""
+        """Wrap Everstep's `Engine.decide`, which votes on a step, to learn the vote's outcome."""
         decide = engine.Engine.decide
 
         @functools.wraps(decide)

@@ -179,8 +179,8 @@ class GroupRendezvous(NodeClient):
             return link_address
         # The link can run over loopback even if the lighthouse's URL names a real host: Debian and
         # Ubuntu resolve a host's own name to loopback. Workers that are given this host's name
-        # would listen only there, so the name is the last resort. Prefer an address at which other
-        # nodes have reached this agent.
+        # would then listen only on loopback, so the name is the last resort. Prefer an address at
+        # which other nodes have reached this agent.
         external_hosts = (
             host for host in settings.meeting.reached_at() if host and not is_loopback(host)
         )

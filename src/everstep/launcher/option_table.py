@@ -72,6 +72,7 @@ class Option:
     # Further help text, which only `--help-all` and the pages in docs/ show.
     more_help: str = ""
     # False for an option that is accepted but ignored. Giving such an option causes a warning.
+    # The warning quotes `help`, which then says why the option is not needed.
     has_effect: bool = True
     # The value of a secret option is never printed.
     is_secret: bool = False

@@ -2,7 +2,8 @@
 
 shard_queue.py says who reads which shard, and open_shard.py reads one. This file hands the batches
 to the script, and tells the other groups what this group has read. A group's *slot* is its number
-among the readers of a step. Its *path* is the shards, at most two, that it may read in that step.
+among the readers of a step. Its *path* is the shards that it may read in that step: its current
+shard, and a second shard in case the first ends within the step.
 """
 
 import functools
@@ -223,7 +224,7 @@ class ShardedLoader(Generic[Shard]):
             self._queue.readers = {}
 
     def _draw(self) -> Any:
-        """Return the path's next batch. If this group has none to take, one that does not count."""
+        """Return the path's next batch, or else a stand-in batch whose gradients do not count."""
         self._unreduced_batches += 1
         if self._local_batches and self._has_more():
             assert self._path is not None
