@@ -7,7 +7,8 @@ An agent starts the workers of its node, and helps the lighthouse in four ways:
   running process is not dead, however long it is silent: a C call may hold the GIL. progress.py
   decides whether it is stuck. A process that a signal has stopped is suspected at once. If the
   agent does not answer either, the member is suspected for its silence.
-- When the others go on without a silent or stuck member, its agent *fences* it: it kills it.
+- When the others go on without a silent or stuck member, the agent kills the member's processes.
+  That is called *fencing*.
 - After each failure, every agent logs one line from the lighthouse. The line says what happened to
   the failed group, and how the others went on.
 
