@@ -39,8 +39,8 @@ class Planned:
     # `local_rank` picks one of that node's workers.
     node: int
     local_rank: int
-    # How long a node is without power or cut off. A broken disk stays broken for this long after
-    # the job has had time to try a save.
+    # How long a node is without power or cut off. A disk fails for enough steps that the job tries
+    # to save, and then for `outage_s` more seconds.
     outage_s: float
     # Only the kind "storage" uses this. If it is False, the disk is full instead.
     disk_is_read_only: bool

@@ -13,10 +13,10 @@ WARN_AFTER_S = 30.0
 class RankExchange:
     """Gathers values among the ranks of this group, also while the group is entering a quorum.
 
-    siblings.py forbids that in general: rank 0 could wait here for rank 1, while rank 1 waits for
-    rank 0 to enter the quorum. But it is safe while the job resumes from a checkpoint. Then no rank
-    enters the quorum before all ranks have read their checkpoint. And if the group is evicted
-    meanwhile, a rank that waits here gives up.
+    In general, gathering on the way into a quorum can deadlock (siblings.py): rank 0 could wait
+    here for rank 1, while rank 1 waits for rank 0 to enter the quorum. But it is safe while the job
+    resumes from a checkpoint, since no rank enters the quorum before all ranks have read their
+    checkpoint. If the group is evicted meanwhile, a rank that waits here gives up.
     """
 
     def __init__(self, presence: Presence) -> None:

@@ -70,8 +70,8 @@ class RendezvousConf:
     ) -> NodeSpec:
         """Return the description that this node sends to the lighthouse.
 
-        `node_id` names the node, unless `--rdzv-conf` does, and `nonce` names its process. `nodes`
-        is the (MIN, MAX) of `--nnodes`.
+        `node_id` is the node's name if `--rdzv-conf` gives none. `nonce` names the node's process.
+        `nodes` is the (MIN, MAX) of `--nnodes`.
 
         Raises ConfigError if `ranks` is unknown, or cannot work with the way the node was started.
         """

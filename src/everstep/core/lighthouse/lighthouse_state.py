@@ -308,8 +308,9 @@ class JobState:
         # When the lighthouse began to serve this job, after its latest start.
         self.began_at = 0.0
         self.missed: dict[str, Missed] = {}
-        # Some group may hold state, but its name is unknown. This also prevents a new history. The
-        # record stores `missed` as `forgotten`, where an empty tuple stands for this flag.
+        # Some group may hold state, but its name is unknown. This also prevents a new history.
+        # The record's `forgotten` lists the names in `missed`. If there are none, it is () when
+        # this flag is set, and None otherwise.
         self.are_holders_unknown = is_doubtful or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
         self.gone: dict[str, None] = BoundedDict(GONE_KEPT_MAX)
