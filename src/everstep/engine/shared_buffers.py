@@ -102,9 +102,9 @@ class SharedBuffers:
         self._is_wrapper_called = False
         self._is_inner_called = False
         # Whether the last pass was a *rollout*: one in training mode but without gradients, as in
-        # reinforcement learning. Rollouts change the buffers. torch's DDP broadcasts before the
-        # first rollout, and not again before the training pass that follows. So that pass sees the
-        # rollouts' changes, and this flag has the same effect here.
+        # reinforcement learning. Rollouts change the buffers. Under torch's DDP the next training
+        # pass sees those changes, since DDP broadcasts only before the first rollout. To match DDP,
+        # this flag keeps the changes in the small buffers from being overwritten.
         self._follows_rollout = False
 
     def state_replaced(self) -> None:
@@ -186,7 +186,7 @@ class SharedBuffers:
         elif received:
             self._step.has_sent = True
             # After a rollout, skip the small buffers. They got the kept values before the rollout,
-            # and must not lose what it has changed.
+            # and must not lose the rollout's changes.
             shared_already = self._small.places if self._follows_rollout else ()
             self.all.write(received[-1], skipped={place.name for place in shared_already})
             if self._kept is not None:

@@ -302,7 +302,7 @@ class Interrupter:
         """
         gloo_sockets = self.connections.cut_collectives()
         if stores_too:
-            # The main thread's frames are read under the lock. `_position` says why.
+            # Hold `_changed` while reading the main thread's frames. `_position` says why.
             with self._changed:
                 ports_in_use = torch_private.ports_of_stores(_main_frame())
             self.connections.cut_stores(ports_in_use)

@@ -13,7 +13,7 @@ from everstep.core.status.chronicle import GroupState
 
 # A job that steps at less than this share of its usual speed is degraded.
 DEGRADED_SHARE = 0.67
-# If the job lacks groups, and so is degraded anyway, the headline names a speed below this share.
+# A job that lacks groups is degraded anyway. Its headline adds the speed if it is below this share.
 MENTIONED_SHARE = 0.9
 # `last_step` is the step after which the script's loop will end. A value this high is ignored: it
 # is a placeholder in a script that stops by epochs or by time.

@@ -31,7 +31,7 @@ class BackgroundSave:
         on_complete: Callable[[float], None],
         on_failure: Callable[[float, str], None],
     ) -> None:
-        """Prepare to write `copy` as the checkpoint of `step`. `job` is the job's name in it.
+        """Prepare to write `copy` as the checkpoint of `step`. `job` is the job's name.
 
         `previous` is an earlier save that still runs, if any. `is_last` is True for the save with
         which the job ends. Both callbacks get the time at which the save began, and `on_failure`
