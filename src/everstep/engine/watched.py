@@ -25,8 +25,8 @@ from everstep.recovery.snapshot import memory_of
 
 # Scripts change these settings of an optimizer while they train.
 _CHANGEABLE_SETTINGS = ("lr", "weight_decay", "momentum", "betas")
-# A model is divided into `parts_max` parts, unless those would be smaller than this. It then gets
-# fewer parts, each of about this size. Reading such a part takes 5 us.
+# A small model is divided into fewer parts than a large one, so that each part still has about this
+# size. Reading such a part takes 5 us.
 PART_BYTES_MIN = 64 << 10
 
 

@@ -394,8 +394,9 @@ def serve(settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]) 
     their state in etcd, only the elected one serves. The others wait as standbys, and so does one
     that has lost the lead.
 
-    If SIGTERM is already ignored, it stays ignored. A scheduler sends that signal to all processes
-    of a job, and the groups still need the lighthouse then, to leave at a step boundary.
+    A scheduler sends SIGTERM to all processes of a job, but the groups still need the lighthouse
+    then, to leave at a step boundary. So a batch script may start the lighthouse with SIGTERM
+    ignored (`trap '' TERM`). In that case the signal stays ignored.
     """
     ignores_sigterm = signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
 
