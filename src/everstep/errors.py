@@ -97,7 +97,7 @@ class NodeExcluded(EverstepError):
 class NodeEvicted(EverstepError):
     """Nothing raises this. It exists so that programs written for release 0.1.0 can import it.
 
-    It stands for a node that was silent for too long. Such a node is told that its round is over.
+    A node that was silent for too long gets no exception, but is told that its round is over.
     """
 
 

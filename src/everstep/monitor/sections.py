@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 class SectionHandle:
     """The context manager for one section name on one thread. It is reused for every entry.
 
-    Its word in the page is `nanoseconds << 1 | is_open`.
+    Its word in the page is `at << 1 | is_open`. `at` is when it was last opened or closed, in ns.
     """
 
     __slots__ = (

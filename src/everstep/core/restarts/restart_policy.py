@@ -233,7 +233,7 @@ class RestartMachine:
         return actions + self.tick(now)
 
     def move(self, old: str, new: str) -> list[RestartAction]:
-        """Move this node from group `old`, where it gets into no round, to group `new`."""
+        """Move this node from group `old` to group `new`, if it is waiting for a round of `old`."""
         if self._has_exited or self._groups[old].stage is not GroupStage.JOINING:
             return []
         groups = [_Group(new) if group.name == old else group for group in self._groups.values()]

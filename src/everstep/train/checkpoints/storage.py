@@ -224,7 +224,7 @@ class Storage:
         return result
 
     def _make_folder_of(self, name: str) -> None:
-        # On an object store `makedirs` would create a bucket whose name is mistyped.
+        # On an object store, if the user has mistyped the bucket, `makedirs` would create it.
         if not self._is_object_store:
             self._fs.makedirs(posixpath.dirname(self._path(name)), exist_ok=True)
 
