@@ -174,7 +174,7 @@ class restartable:  # noqa: N801  # used like a function
         def call(*args: object, **kwargs: object) -> _Result:
             def call_once(attempt: Attempt) -> _Result:
                 # Pass `attempt` by keyword, unless the script's positional arguments reach its
-                # place. Then insert it there: for `f(a, attempt, b)`, the script calls `f(1, 2)`.
+                # place. For `def f(a, attempt, b)`, the call `f(1, 2)` becomes `f(1, attempt, 2)`.
                 if position is None:
                     return function(*args, **kwargs)
                 if len(args) < position:

@@ -6,7 +6,7 @@ is known by its number. An agent has one link for each group that it runs. torch
 of release 0.2.0 get no orders.
 
 An *outsider* is a group that is not in the quorum. In a job without replica groups, the group's
-name is the empty string. `grace_s` is always the job's `drain_grace_s`.
+name is the empty string. The argument `grace_s` is always the job's `drain_grace_s`.
 """
 
 import asyncio

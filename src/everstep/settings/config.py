@@ -233,7 +233,8 @@ NCCL_VARIABLES = {
     "TORCH_NCCL_RANKS_PER_ROOT": "4096",
 }
 # The user's own values override these defaults, which avoid two problems of torch up to 2.14:
-# - With the flight recorder on, torch's watchdog thread imports Python modules after an error.
+# - To print the flight recorder after an error, torch's watchdog thread imports Python modules,
+#   concurrently with the script's own code.
 # - Without a timeout, a communicator that never connects blocks a thread for half an hour.
 NCCL_DEFAULTS = {"TORCH_FR_BUFFER_SIZE": "0", "TORCH_NCCL_NONBLOCKING_TIMEOUT": "300"}
 

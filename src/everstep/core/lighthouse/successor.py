@@ -28,7 +28,7 @@ class Successor(LighthouseMachine):
             if workers and all(workers):
                 self._unconfirmed_workers |= dict.fromkeys(workers, member)
                 # Until agents report all its workers, the member gets only a short wait. If it is
-                # evicted before any agent has named them, agents.py reports its node as dead.
+                # evicted and no agent runs its workers, agents.py takes its node for dead.
                 self._workers.without_agent.add(member)
                 state.expect_back(member, now + self._config.heartbeat_timeout_s)
         return out
