@@ -282,9 +282,9 @@ class CatchUp:
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
             # Load the parts that differ, in a tensor or in a *plain value* such as a counter.
-            # If the state was exact and this check has replaced no weight, plain values may differ:
-            # each group is assumed to keep its own. The exception is `new_parts`. The script has
-            # registered these parts since the entry, so they may still have their initial values.
+            # If the state was exact and this check has replaced no weight, plain values are not
+            # compared: each group is assumed to keep its own. The exception is `new_parts`, which
+            # the script has registered since the entry. They may still have their initial values.
             compares_all_values = not progress.was_exact or bool(pieces.repairs)
             parts_with_values = own_state.keys() if compares_all_values else self._state.new_parts
             differing = [
@@ -446,7 +446,8 @@ def _differs(
     assert isinstance(own_state, Mapping)
     assert isinstance(donors_state, Mapping)
     # `flatten` splits a state into its tensors and a `tree` of all the rest, with the plain values.
-    # `pieces.changed` has the addresses of the storages in which the check has changed a byte.
+    # `pieces.changed` has the addresses of the storages in which the check has changed a byte. The
+    # tensors of `donors_state` are views of the memory that the check has written into.
     tree, tensors = flatten({"": donors_state})
     storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
     if storages & pieces.changed:

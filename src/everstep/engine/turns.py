@@ -88,8 +88,9 @@ class Turns:
             # pass then looks like a skipped step, but no joiner may copy the weights after it.
             return not self._recent_turns.endswith(ANY_OPTIMIZER)
         if len(known_letters) < 2:
-            # Only one kind of step has been seen, but another may still come, as "B" does after
-            # "AAAAA". After STEPS_KEPT steps, stop expecting it, so that joiners can get in.
+            # Only one kind of step has been seen so far, but the script may have a second kind.
+            # With two optimizers, for example, "B" may come after "AAAAA". After STEPS_KEPT steps,
+            # stop expecting a second kind, so that joiners can get in.
             return len(self._recent_turns) == STEPS_KEPT
         return self._is_at_boundary
 

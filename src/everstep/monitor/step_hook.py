@@ -4,9 +4,9 @@ The count goes into the *page*, an array of 64-bit words (page.py) that is share
 the node's `everstep run`. step_probe.py is the agent's side. Steps do not count as heartbeats, so
 they activate none of the rank monitor's timeouts.
 
-Nothing here may ever crash a script. The signal handler of page.py dumps the stacks without the
-GIL, which may crash a process whose threads are running. So a thread of ours dumps them, while it
-holds the GIL. The agent uses the signal only if that thread has started but does not answer.
+Nothing here may ever crash a script. So a thread of ours dumps the stacks while it holds the GIL.
+If that thread has started but does not answer, the agent sends a signal instead. The signal's
+handler (page.py) dumps the stacks without the GIL, which may crash a process with running threads.
 """
 
 import atexit
@@ -147,6 +147,7 @@ class _RegisterOnImport:
 
     def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
         if name.startswith("torch.") and self._counter.register():
-            # This makes a new list. Python is looping over the old one, and would skip a finder.
+            # Make a new list. Python is looping over the old one, and would skip the next finder if
+            # this finder were removed from it.
             sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
         return None

@@ -56,8 +56,9 @@ class Arrival:
     donor's manifest. For each chunk it writes the bytes into `chunk(index)`, and calls `landed`.
     Then it takes the `state`.
 
-    Two donors differ in some bytes: each has its own random number generators. So all digests must
-    come from the donor of the manifest. Bytes from another donor count only if they match.
+    The chunks may come from several donors. Their states differ in some bytes, since each donor has
+    its own random number generators. So all digests must come from the donor of the manifest. Bytes
+    from another donor count only if they match those digests.
 
     This class has no lock. Several threads may call `chunk`, `filled` and `own_digest` at once, for
     different chunks. All other calls must come from one thread at a time.

@@ -74,7 +74,7 @@ def summary(
             row |= standstill.of_group(record, member, report, restart, at)
         rows.append(row)
     # `training` and `wanted` are the numbers in "3 of 4 groups". A group that has left or finished
-    # is no longer wanted, and RUNNING workers have no Manager, so they never count as training.
+    # is no longer wanted. A RUNNING group, whose script has no Manager, counts in neither number.
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
