@@ -314,8 +314,9 @@ class Pieces(Arrival):
         optimizer state. If only some of them have arrived, the next update may make them wrong
         again (see `bulk_in_order`).
 
-        If no fetched chunk is in a complete bundle, all fetched chunks count as done. Without
-        weight decay they stay valid, because the optimizer state has arrived first.
+        A step may be too short for a whole bundle, and the transfer must still advance. So if no
+        fetched chunk is in a complete bundle, all fetched chunks count as done. Without weight
+        decay they stay valid, because the optimizer state has arrived first.
         """
         done = self.fetched | self.equal
         incomplete = {self._bundle_of(index) for index in self.wanted() if index not in done}

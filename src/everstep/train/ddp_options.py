@@ -89,7 +89,7 @@ def _spans_all_members(group: object) -> bool:
 
 
 def _input_device(device_ids: Any, module: torch.nn.Module) -> torch.device | None:
-    """Return the module's device if `device_ids` names one, and the module is on one GPU."""
+    """Return the module's device if `device_ids` is not empty and the module is on one GPU."""
     devices = {parameter.device for parameter in module.parameters()}
     if not device_ids or len(devices) != 1:
         return None
