@@ -312,8 +312,8 @@ class Evaluation:
             timeout_s = min(timeout_s, LISTENER_TIMEOUT_S * 2**self.times_stepped_aside)
         deadline = time.monotonic() + timeout_s
         have_begun = self._exchange_bytes("begun", b"", range(self._share_count), timeout_s)
-        # The others send "begun" and disconnect without waiting, which makes the all-gather fail.
-        # For a listener that comes after that, `_exchange_bytes` returns at once, without a value.
+        # The others send "begun" and disconnect without waiting. If this listener comes after that,
+        # the all-gather has failed, and `_exchange_bytes` returns at once, without a value.
         # So a return before the deadline also counts as a beginning.
         if have_begun or time.monotonic() < deadline:
             return True
@@ -412,8 +412,9 @@ class Evaluation:
         """Enter the new quorum if a failure has come in the middle of a step.
 
         A script may evaluate after a step has begun. Another member may then be blocked in that
-        step until all members, including this one, have built the new quorum's process group. So
-        every wait for another member calls this method, or each would wait for the other.
+        step until all members, including this one, have built the new quorum's process group. If
+        this member only waited for the blocked one, that would be a deadlock. So every wait for
+        another member calls this method.
         """
         if len(self._members) > 1 and not self._presence.replica.is_settled:
             self._settle()

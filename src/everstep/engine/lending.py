@@ -41,7 +41,7 @@ def loan_key(quorum_id: QuorumId, attempt: AttemptId, moment: Moment) -> str:
 
 
 def pre_join_key(presence: Presence) -> str:
-    # Lender and reader must spell this key alike. Its word "standing" is not the class Standing.
+    # Lender and reader must spell this key alike. "/standing" is unrelated to the class Standing.
     return f"{presence.job_id}/standing"
 
 

@@ -280,7 +280,8 @@ def find_counter(groups: str, mounted_at: str = "/sys/fs/cgroup") -> str | None:
         name = "memory.events"
     else:
         return None
-    # In a container the mount often begins at the container's own cgroup, whatever the path says.
+    # In a container, `root` is often the container's own cgroup already. The file is then directly
+    # in `root`, and not below `group`.
     for place in (f"{root}{group}/{name}", f"{root}/{name}"):
         if os.access(place, os.R_OK):
             return place

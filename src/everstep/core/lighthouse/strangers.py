@@ -15,8 +15,8 @@ Otherwise the process is a *stranger*: it keeps its state, trains on if it can, 
 Hello. No new history begins meanwhile. What follows depends on the *served* state, which is the
 state of the lighthouse's current quorum:
 
-- If a connected member holds the served state, that and the strangers' state are *rivals*. The
-  operator chooses between them.
+- If a connected member holds the served state, the served state and the strangers' state are
+  *rivals*. The operator chooses between them.
 - If none does, the lighthouse *adopts* the strangers' newest quorum: it makes that quorum the
   current one in its record.
 
@@ -309,7 +309,7 @@ class Strangers:
             # This state is not obsolete, so the end that the record shows is an earlier run's.
             state.ended = False
             state.history = ""
-        # The stranger names the groups that it has trained with, so the holders now have names.
+        # The stranger names its peers, so the lighthouse now knows which groups may hold state.
         state.are_holders_unknown = False
         peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
         are_new = [state.note_missed(group, now, branch) for group in (name, *peers)]
