@@ -105,7 +105,8 @@ class Access:
     def regroup(self) -> None:
         """Switch failover on, if the job allows it, when a plain world restarts as groups."""
         if self._news is not None:
-            # This agent is in the council already. From now on it logs news and stores the voters.
+            # This agent is in the council already. From now on it logs the council's changes, and
+            # saves the voters' addresses in a file, so that a restarted agent can find the job.
             self._news.is_quiet = False
         elif self._council_address:
             self._join(has_failover=True)

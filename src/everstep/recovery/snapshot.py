@@ -29,7 +29,7 @@ from everstep.recovery.manifest import CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, Chunks,
 # How many bytes are hashed and moved at a time. They stay in a core's cache, and the other end does
 # not have to wait for a whole chunk.
 BLOCK_BYTES = 512 << 10
-# How many bytes at the start of a chunk its sample covers (see `sample_of`).
+# A chunk's *sample* is the digest of its first SAMPLE_BYTES bytes (see `sample_of`).
 SAMPLE_BYTES = 4 << 10
 _CPU = torch.device("cpu")
 

@@ -63,7 +63,7 @@ class CouncilConfig:
     """This agent's identity, and the addresses (host:port) where it looks for the others."""
 
     me: Peer
-    # The addresses in `--rdzv-endpoint`, which are the same on every node.
+    # The addresses in `--rdzv-endpoint`. Other nodes usually have the same, but need not.
     endpoints: tuple[str, ...]
     # The addresses of the job's nodes, as the scheduler lists them.
     listed: tuple[str, ...] = ()
