@@ -44,12 +44,12 @@ def group_ids(
         # started (0 if unknown). Suppose that each group of 2 nodes is a Slurm job of its own. Then
         # every group has the nodes 0 and 1, and only the Slurm job's id tells the groups apart.
         is_size_fixed = nodes_min == nodes_max
-        started_at_most_one_group = is_size_fixed and 0 < node.nodes_started <= nodes_max
-        started_exactly_one_group = is_size_fixed and node.nodes_started == nodes_max
+        started_nodes_fit_one_group = is_size_fixed and 0 < node.nodes_started <= nodes_max
+        started_nodes_fill_one_group = is_size_fixed and node.nodes_started == nodes_max
         runs_all_groups = (options.num_replica_groups or count) <= count
-        if started_exactly_one_group and _expects_other_groups(options, count):
+        if started_nodes_fill_one_group and _expects_other_groups(options, count):
             name = f"job-{node.slurm_job_id}" if node.slurm_job_id else hostname
-        elif started_at_most_one_group and runs_all_groups:
+        elif started_nodes_fit_one_group and runs_all_groups:
             pass  # the groups are numbered from 0, whatever this node's number is
         elif node.number is not None and is_size_fixed:
             # With 2 nodes to a group and `count` 4, nodes 0 and 1 run the groups 0 to 3, nodes 2
@@ -148,7 +148,7 @@ def groups_to_choose_from(
     - The node has no number, or the user has chosen it with `--node-rank`.
     - The number is beyond the job's groups, so the node is meant to be a spare.
     - Its Slurm step has enough nodes for all groups, so there is no other step, and the numbers are
-      unique. Kubernetes does not report how many nodes it has started.
+      unique. This case never applies under Kubernetes, which does not report its number of nodes.
     """
     total = options.num_replica_groups or 0
     if node.number is None or options.is_given("node_rank"):

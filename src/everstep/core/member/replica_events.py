@@ -452,8 +452,8 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     round: FailureRound
     # The newest quorum whose collectives must be aborted.
     severed: QuorumId | None
-    # Both are None if the group is in no quorum. To keep the message small, `quorum` alone is None
-    # if the last View had the same one.
+    # `quorum_id` and `quorum` are None if the group is in no quorum. To keep the message small,
+    # `quorum` is also None if the last View had the same quorum.
     quorum_id: QuorumId | None
     quorum: Quorum | None
     lineage: Lineage | None

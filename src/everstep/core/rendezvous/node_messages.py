@@ -271,7 +271,10 @@ class LogsShown(msgspec.Struct, frozen=True, tag="logs_shown"):
 
 
 class ExcludeNode(msgspec.Struct, frozen=True, tag="exclude_node"):
-    """Exclude this node's machine until an operator admits it. This begins at its next join."""
+    """Exclude this node's machine until an operator admits it.
+
+    The node may stay in its current round, and is refused when it asks for the next.
+    """
 
     reason: str
 
