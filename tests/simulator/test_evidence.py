@@ -44,7 +44,7 @@ class KeepsANewcomerWarmingUp(Lighthouse, SabotagedLighthouse):
 
 
 class _TrustsAnAnswerOfTheDead(Reconfigurer):
-    def _may_evict_last_holder(self, survivors):
+    def _risks_evicting_last_holder(self, survivors):
         return False
 
 

@@ -350,7 +350,7 @@ class Reconfigurer:
                 return self._abandon_founding()
             case Lost():
                 return self._tell_why_undecided(way_out.waiting(state, now) or NOBODY_HOLDS)
-            case Won(survivors) if self._may_evict_last_holder(survivors):
+            case Won(survivors) if self._risks_evicting_last_holder(survivors):
                 # Wait. Within `link_grace_s` the survivors connect again, or become suspects too.
                 return []
             case Won(survivors):
@@ -359,7 +359,7 @@ class Reconfigurer:
                 return out + self._grant(remaining, now)
         raise AssertionError("unreachable")
 
-    def _may_evict_last_holder(self, survivors: tuple[MemberId, ...]) -> bool:
+    def _risks_evicting_last_holder(self, survivors: tuple[MemberId, ...]) -> bool:
         """Return whether a Grant risks evicting the last member that holds the state.
 
         The risk exists if all survivors have lost their links, while a suspect is still connected.
