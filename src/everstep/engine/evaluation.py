@@ -52,8 +52,8 @@ STORE_TIMEOUT_S = 10.0
 # but at least SHARE_TIMEOUT_S.
 SHARE_TIMEOUT_FACTOR = 5.0
 SHARE_TIMEOUT_S = 60.0
-# A listener steps aside if the others have not begun the evaluation after this time. Their scripts
-# may simply take longer to get there, every time. So the timeout doubles with each stepping aside.
+# A listener steps aside if the others have not begun the evaluation after this time. The timeout
+# doubles with each stepping aside, in case the others always need longer to reach the evaluation.
 LISTENER_TIMEOUT_S = 2.0
 # Buffers travel in pieces of this size, which a store accepts.
 PIECE_BYTES = 192 << 10
@@ -63,7 +63,7 @@ _EVALUATES_ALONE = (
     "its script calls manager.evaluate(), and the others have not done so within {:g} s. If the "
     "script's own counter decides when to evaluate, use manager.current_step() instead"
 )
-# These settings of a DataLoader do not depend on which batches it loads.
+# The DataLoader that loads a share's batches copies these settings from the script's loader.
 _COPIED_SETTINGS = (
     "num_workers",
     "collate_fn",

@@ -89,7 +89,7 @@ class Optimizer(torch.optim.Optimizer):
         self._name = name
         # How many modules were wrapped in es.DistributedDataParallel at the last `_check_averaged`.
         self._modules_at_last_check = 0
-        # The schedulers that `step()` advances, and the `last_epoch` at which it has left each.
+        # The schedulers that `step()` advances, and the `last_epoch` of each after the last commit.
         self._schedulers = schedulers
         self._scheduler_counts_at_commit: list[int] = []
         # The number of steps in a row after which the script has also stepped these schedulers.
@@ -98,7 +98,7 @@ class Optimizer(torch.optim.Optimizer):
         # the optimizer that the state came from (see `_kind`). Otherwise it is "".
         self._mismatched_job_kind = ""
         self._edited_settings = EditedSettings()
-        # *Fed* parameters are those whose gradients the script derives from averaged ones.
+        # A parameter is *fed* if the script sets its gradient, as for float32 master weights.
         self._fed = FedParameters()
         self._watch_unaveraged()
         engine.modules.add_optimizer(name, optimizer)
@@ -173,6 +173,7 @@ class Optimizer(torch.optim.Optimizer):
             self._modules_at_last_check = wrapped
 
     def _watch_unaveraged(self) -> None:
+        """Watch the parameters outside of wrapped modules, to learn which of them are fed."""
         self._fed.watch(
             it for it in self._parameters() if not self._engine.modules.has_parameter(it)
         )

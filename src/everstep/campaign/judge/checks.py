@@ -20,7 +20,7 @@ from .records import Records, Usage
 REPLAY_ERROR_MAX = 0.005
 # The samples of a failed worker come later, so the ends of two epochs may overlap by some steps.
 OVERLAP_STEPS = 3
-# The validation loss may always differ from the undisturbed runs' by this share.
+# The validation loss may differ by this fraction even if the undisturbed runs all agree exactly.
 LOSS_MARGIN = 0.02
 # A worker may use GROWTH_MAX times the memory and descriptors that the largest worker had at its
 # first measurement, and DESCRIPTORS_SLACK descriptors more. The same holds for launchers. A process

@@ -126,7 +126,7 @@ class Strangers:
             state.stop_missing(name)
             return None, out
         out += self._note_stranger(hello, branch, now)
-        newest, why = self._branch_to_take_over(now)
+        newest, why = self._branch_to_adopt(now)
         if newest is not None:
             # The process is judged again: it is now a member, left out, or a rival.
             out += self._adopt_branch(newest, now)
@@ -353,7 +353,7 @@ class Strangers:
         quorums = (s.hello.quorum for s in self._state.strangers.values() if s.branch == branch)
         return next((q for q in quorums if q is not None and q.id == branch.newest), None)
 
-    def _branch_to_take_over(self, now: float) -> tuple[Branch | None, str]:
+    def _branch_to_adopt(self, now: float) -> tuple[Branch | None, str]:
         """Return the branch whose last quorum can be adopted now, or None and the reason."""
         state = self._state
         strangers = list(state.strangers.values())

@@ -54,9 +54,9 @@ class Vacancies:
     def claim(self, group: str, min_age_s: float, now: float) -> str | None:
         """Return the group to which a node waiting in `group` should move, or None if it stays.
 
-        The node belongs in the group that lacks the fewest nodes, which may be its own. In a tie,
-        the first name wins. So if groups "0" and "1" each lack one node, a node moves from "1" to
-        "0", and none moves the other way.
+        The node belongs in the group with the smallest vacancy, which may be its own. In a tie, the
+        first name wins. So if groups "0" and "1" each lack one node, a node moves from "1" to "0",
+        and none moves the other way.
 
         Another group's vacancy counts only once it is `min_age_s` old, so that the node that was
         started for that group has time to arrive.
