@@ -97,7 +97,7 @@ class RankPresence(Presence):
     def __init__(self, settings: ManagerSettings, config: ReplicaConfig, host: str | None) -> None:
         super().__init__(settings, config, host)
         # Requests to leave wait here until the channel's thread feeds them to the state machine.
-        # A deque needs no lock, which a signal handler could not take.
+        # A signal handler may add one, and must not take a lock. A deque needs no lock.
         self._requests_to_leave: collections.deque[AskToLeave] = collections.deque(
             maxlen=REQUESTS_TO_LEAVE_MAX
         )
@@ -123,8 +123,8 @@ class RankPresence(Presence):
             timeout = datetime.timedelta(seconds=STORE_TIMEOUT_S)
             if group.hosts_store and group.rank == 0:
                 return leaders_store(*group.store, timeout)
-            # Allow a long time to connect: the process that hosts the store for the agent must
-            # import torch and query the DNS first.
+            # Allow a long time to connect. The store's server may not be up yet, since its process
+            # must import torch and query the DNS first.
             connect_timeout = datetime.timedelta(seconds=STARTUP_MARGIN_S)
             store = TCPStore(*group.store, timeout=connect_timeout, wait_for_workers=False)
             store.set_timeout(timeout)

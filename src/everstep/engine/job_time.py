@@ -50,8 +50,8 @@ class JobTimes:
         now = time.monotonic()
         if self._stopwatch is not None:
             took_s = now - self._stepped_at[-1] if self._stepped_at else 0.0
-            # `full_pace` is the job's speed at its largest size so far. So `after` ignores a step
-            # that fewer groups have made.
+            # `full_pace` measures the job's speed at its largest size so far. A step that fewer
+            # groups have made leaves it unchanged.
             self._stopwatch.full_pace = self._stopwatch.full_pace.after(groups, took_s)
         self._stepped_at.append(now)
         # `began_at` is 0 until the job's first step has been added.
@@ -78,6 +78,7 @@ class JobTimes:
     def load_state_dict(self, state: object) -> None:
         """Replace the totals with the job's. This process's time so far is not added to them."""
         self._spent_at_update = self._spent_now()
+        # `taken_over` uses this process's time only to tell a join from a restart of the whole job.
         self._time = msgspec.convert(state, JobTime).taken_over(self._spent_at_update, time.time())
         # The next heartbeat must carry the loaded time, or the lighthouse would use the old value.
         self._publish()

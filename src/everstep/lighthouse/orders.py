@@ -197,8 +197,9 @@ class Orders:
         """
         self._cancel_timers()
         # A hanging group must not hold up a stop or a drain for longer than `grace_s`. Suppose
-        # `grace_s` is 20 s. The leaving groups may have waited 16 s (PATIENT_SHARE) for the new
-        # group before the job ended. That leaves 4 s, and the timer fires after half of that time.
+        # `grace_s` is 20 s. Before they leave, the last members wait up to 16 s (PATIENT_SHARE) to
+        # hand their state to the new group. So 4 s may remain, and the timer fires after half of
+        # that time.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             grace_left_s / 2, self._end_outsiders, get_status

@@ -250,8 +250,8 @@ def _missing_nccl_defaults(environ: Mapping[str, str]) -> dict[str, str]:
 def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for a worker of a replica group, whose script may make NCCL groups.
 
-    `manager_settings` sets the NCCL variables too. But by then the script may have made an NCCL
-    process group of its own, and that is too late for two reasons:
+    `manager_settings` sets the NCCL variables too. But that comes too late if the script has
+    already made an NCCL process group of its own, for two reasons:
 
     - torch reads some of the variables only once, for the first NCCL group of the process.
     - Up to torch 2.14, an error in any NCCL group, including Everstep's, triggers the monitor of

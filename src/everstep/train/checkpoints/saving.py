@@ -64,7 +64,8 @@ class Saving:
         self._job = job
         self._step = step
         self._copy = copy
-        # A save that makes no progress for too long is given up. `record()` then raises GivenUp.
+        # The save calls `progress.record()` whenever it advances. A save that stands still for too
+        # long is given up, and its next such call raises GivenUp.
         self._progress = progress
         # The subfolder that this job saves into, or "" for the folder itself (ownership.py).
         self._subfolder = ""
