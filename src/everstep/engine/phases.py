@@ -74,7 +74,7 @@ class Phases:
 
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
-        """Keep a section that the script has named open during the block.
+        """Keep the script's own section `name` open during the block.
 
         Any name is accepted, even that of a section which is open already.
         """

@@ -93,7 +93,7 @@ class CouncilNews:
         """Drop the stored voters, since the job has ended. Call this after the `watching` block.
 
         `finished_with` is the council's id if the training is complete, and otherwise "". The next
-        agent on this machine does not join the council with that id.
+        agent on this machine does not join that council.
         """
         self._store(msgspec.structs.replace(self._known, voters=(), finished_with=finished_with))
 

@@ -54,7 +54,8 @@ def was_shown_before(error: BaseException) -> bool:
     is enough. So the first caller gets False and shows it, and all later callers get True. A worker
     that has committed a step always gets False.
     """
-    # This is the worker's progress file (steps_file.py). It is "" if no traceback is to be hidden.
+    # The worker's progress file (steps_file.py) shows whether it has made a step. The path is ""
+    # unless the agent has asked to hide repeated tracebacks.
     steps_file = show_once_steps_file()
     if not steps_file:
         return False

@@ -320,9 +320,9 @@ class Agents:
         return out
 
     def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
-        """Suspect the member of an ended worker, if only the journal says whose worker it was.
+        """Suspect the member of an ended worker that no Hello to this lighthouse has named.
 
-        That is so after a restart of the lighthouse, until the member says Hello again.
+        After a restart of the lighthouse, the journal still says whose worker it was.
         """
         state = self._state
         # A member has a return deadline if it has not connected since this lighthouse began.
@@ -479,9 +479,9 @@ class Agents:
         if workers:
             self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
         # If no connected agent runs the member's workers, and none has reported their end, the node
-        # is probably dead. For a member that only the journal names, this is less sure: a living
-        # agent may have restarted it under new worker names. So such a member's node is reported
-        # only after a failover (`without_agent`), which most likely means that a node has died.
+        # is probably dead. But a member that has not said Hello to this lighthouse may have been
+        # restarted under new worker names. Its node is reported as lost only after a failover
+        # (`without_agent`), because a dead node is the likeliest cause of a failover.
         expects_agent = self._roster.of(member) is not None or member in self._book.without_agent
         if workers and expects_agent and link is None and not self._book.why_ended(workers):
             self._report_node_lost(group)
