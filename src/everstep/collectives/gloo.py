@@ -54,7 +54,7 @@ WAIT_SLICE = timedelta(milliseconds=20)
 # this time, it is *stuck*, and will sleep until its own timeout (see GlooWork). It is then *given
 # up*: it keeps its tensor, and the member goes on without waiting for it.
 GIVE_UP_AFTER_S = 0.05
-# How long `take_down` waits for the group's operations. Training does not wait for it meanwhile.
+# How long `take_down` waits for the group's operations. Training goes on meanwhile.
 TAKE_DOWN_TIMEOUT_S = 1.0
 # How long a severed connection stays open. Peers keep sending until they learn of the abort. A
 # closed connection would answer them with a reset, which can leave their send stuck.

@@ -125,7 +125,7 @@ class StoreHost:
                 [sys.executable, "-m", "everstep.launcher.store_host"],
                 stdin=child_end.fileno(),
                 env=dict(self._environment),
-                # Ctrl-C must not reach this process.
+                # Ctrl-C must not reach the new process.
                 start_new_session=True,
             )
         threading.Thread(

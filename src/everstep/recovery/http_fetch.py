@@ -233,7 +233,7 @@ class Fetch:
         while (work := self._next_work(donor)) is not None:
             chunks = work.chunks
             resource = "digests" if work.is_check else "chunks"
-            # The answer has a digest for each chunk. Unless this is a check, it has the bytes too.
+            # A check asks only for each chunk's digest. Other work asks for the bytes too.
             size = len(chunks) * DIGEST_BYTES
             if not work.is_check:
                 size += self._arrival.chunks.size(chunks.start, chunks.stop)
@@ -355,8 +355,8 @@ class Fetch:
         plan = self._plan
         assert plan is not None
         for chunk in chunks:
-            # The plan has no digest yet for the joiner's own bytes. Compute ours before waiting for
-            # the primary's, so that the joiner and the primary hash at the same time.
+            # If the chunk was not fetched, the plan may have no digest for it yet. Compute that
+            # digest before reading the primary's, so that both sides hash at the same time.
             digest = plan.digests.get(chunk) or self._arrival.own_digest(chunk)
             primary_digest = _read(response, DIGEST_BYTES)
             with self._changed:

@@ -368,7 +368,7 @@ class Leader(Replica):
 
 
 def _worst_difference(by_rank: Mapping[int, Compared]) -> Compared:
-    """Return the rank's report with the highest Difference, which then counts for the group.
+    """Return the report with the highest `difference`, which then counts for the group.
 
     Among equal reports, one with a `detail` wins, and then the one from the lowest rank.
     """
