@@ -94,9 +94,9 @@ class Copies:
         If they differ only by rounding, or the Manager has `on_difference="level"`, all ranks take
         the weights of rank 0. Any other difference raises ReplicasDiffer on all ranks.
 
-        Call this after the step has committed and before the optimizer steps. The vote has then
-        compared the groups already. That must come first: it can repair a group with wrong weights
-        from the other groups, where this method could only raise.
+        Call this after the step has committed and before the optimizer steps. The vote must come
+        first, since its comparison can repair a group's wrong weights from the other groups. This
+        method could only raise for those weights.
         """
         if self._are_equal("the copies' weights", self._comparison.digest(step)):
             return

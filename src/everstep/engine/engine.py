@@ -182,7 +182,7 @@ class Engine:
         self._did_last_step_commit = False
         # Together with the step, this gives each evaluation a name that all groups agree on.
         self._evaluations_since_step = 0
-        # True while `evaluate` has put the first group's buffers into the modules.
+        # True while `evaluate` has put the lowest-ranked group's buffers into the modules.
         self.is_evaluating = False
         # The groups that ran along in the last committed step. `evaluate` sends them its result.
         self._listeners: tuple[MemberId, ...] = ()
@@ -309,9 +309,9 @@ class Engine:
             # This group never got the complete state, so another group writes the last checkpoint.
             self.live_state.checkpoints.end(None)
             return
-        # The writer is the lowest-ranked group that made the last step and is still in the quorum.
-        # The writer at the time of that step may have left, so it is chosen again. No new step has
-        # committed here: `step_committed` is called only to pass that choice on.
+        # The group that was to write the checkpoint may have left since the last step. So choose
+        # again: the lowest-ranked group that made that step and is still in the quorum. No new step
+        # has committed here: `step_committed` is called only to pass the choice on.
         is_first = self._main_rank.participating_rank(presence) == 0
         checkpoints = self.live_state.checkpoints
         checkpoints.step_committed(self._last_step, is_due=False, is_first=is_first)
@@ -716,7 +716,7 @@ class Engine:
     def _vote(self, objection: str) -> StepResult:
         decision = self.stepper.decide(lambda: objection or self._find_objection())
         if decision.is_left_out:
-            # Sit out the rest of the iteration. `decide` undoes this if no step of it remains.
+            # Sit out the rest of the iteration. If no step remains, `decide` resets the count.
             self._steps_to_sit_out = SIT_OUT_STEPS_MAX
         return decision
 
@@ -807,7 +807,7 @@ class Engine:
     ) -> torch.Tensor:
         """Return the sum of `measure(batch)`, with the batches shared out over the groups.
 
-        With `runs_modules`, the registered modules have the first group's buffers during the call.
+        With `runs_modules`, all groups use the lowest-ranked group's module buffers in the call.
         """
         self._evaluations_since_step += 1
         name = f"{self.current_step()}.{self._evaluations_since_step}"
