@@ -224,6 +224,7 @@ class Recovery:
         read = self.checkpoints.begin_history(lineage, self._state.save, is_expected=is_expected)
         if read is not None:
             self._checkpoint_step, state = read
+            # `state` is None if `checkpoints` has already loaded it in place.
             if state is not None:
                 self._state.load(state, is_from_checkpoint=True)
             self._is_torn = False

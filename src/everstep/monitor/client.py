@@ -105,7 +105,8 @@ class RankMonitorClient:
     def init_workload_monitoring(self, num_warmup_iters: int | None = None) -> None:
         """Ask the agent to watch this rank.
 
-        `num_warmup_iters` has no effect: the first 3 intervals of each kind are not learned from.
+        `num_warmup_iters` has no effect. The warm-up is always the first 3 intervals of each kind,
+        which are not learned from.
         """
         del num_warmup_iters
         if self.is_initialized:

@@ -35,7 +35,7 @@ class StepProbe:
     def open(self) -> None:
         """Tell the worker to count its steps. Raises OSError if no descriptors are left."""
         self._pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        # Keep a duplicate, since the monitor closes its own descriptor when the worker ends.
+        # Keep a duplicate, since reader.py closes the page's descriptor when the worker ends.
         try:
             self._page_fd = os.dup(self._page_fd)
         except OSError:
