@@ -103,8 +103,8 @@ class SharedBuffers:
         self._is_inner_called = False
         # Whether the last pass was a *rollout*: one in training mode but without gradients, as in
         # reinforcement learning. Rollouts change the buffers. Under torch's DDP the next training
-        # pass sees those changes, since DDP broadcasts only before the first rollout. To match DDP,
-        # this flag keeps the changes in the small buffers from being overwritten.
+        # pass sees those changes, since DDP skips the broadcast after a pass without gradients. To
+        # match DDP, this flag keeps the changes in the small buffers from being overwritten.
         self._follows_rollout = False
 
     def state_replaced(self) -> None:

@@ -30,6 +30,6 @@ class Recipe:
     def try_out(self) -> None:
         """Use each part of `Plain` that the judge needs, so that a mistake in it raises now."""
         plain = self.make()
-        plain.step([[0, 1]])
+        plain.step([[0, 1]])  # one batch, of the samples 0 and 1
         float(plain.validate())
         len(plain.optimizer.param_groups)
