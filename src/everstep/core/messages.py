@@ -467,8 +467,9 @@ class JournalRecord(msgspec.Struct, frozen=True):
     leaving: tuple[MemberId, ...] = ()
     # The operator has discarded the members' state, and the new history has not begun yet.
     gives_up: bool = False
-    # The groups that may hold state outside of `current` (`JobState.missed`). None means that there
-    # is no such group. An empty tuple means that there may be one, but its name is unknown.
+    # The groups that may hold state from a quorum other than `current` (`JobState.missed`). None
+    # means that there is no such group. An empty tuple means that there may be one, but its name is
+    # unknown.
     forgotten: tuple[str, ...] | None = None
     # The highest quorum id ever issued. If a member knows a higher one, this record is outdated.
     newest: QuorumId = QuorumId(0, 0)

@@ -408,7 +408,7 @@ class Reducer:
     def _outermost_pass_ended(self) -> None:
         self._passes_with_callback.clear()
         # `accumulated` is the number of batches that `sampler.steps()` has handed out in this step.
-        # Under `steps()` only the last batch's pass is reduced, so a second such pass is a mistake.
+        # Under `steps()` only the last batch's pass is reduced, so `passes` must still be 0 here.
         if self.passes and self._engine.step_so_far.accumulated:
             raise ConfigError(
                 "the gradients of this step are averaged already: with steps(), call backward() "

@@ -56,7 +56,7 @@ class Announce(Protocol):
 
 
 class Announcement(TensorReduction):
-    """Tells the other members of this one's next backward pass, or that it has made its last.
+    """Tells the others that this member makes another backward pass, or that it has made its last.
 
     It is reduced over all members, including joiners that still copy the state (running_along.py),
     since their passes must count too.

@@ -121,8 +121,9 @@ class RecoveryTransport(Protocol):
 
     A snapshot refers to the donor's live tensors (snapshot.py). The donor pauses until all joiners
     have confirmed that they have the state, or until somebody has died. Then it revokes the
-    snapshot, withdraws it and trains on, even if the snapshot is still being read. So read a chunk,
-    then check `snapshot.is_revoked`, and only then send the chunk's digest.
+    snapshot, withdraws it and trains on, even if the snapshot is still being read. So check
+    `snapshot.is_revoked` after you have read a chunk and its digest. If it is True, the chunk may
+    have changed meanwhile, and you must not send the digest.
     """
 
     @property
