@@ -216,7 +216,7 @@ class StepHeader:
     def __init__(self, own: Contribution, *, is_of_backward: bool = False) -> None:
         # Whether this is the header of a backward pass, rather than of some other reduction.
         self.is_of_backward = is_of_backward
-        # This member's gradients must not count.
+        # Whether this member's gradients are to be left out of the average.
         self.is_weightless = own.weight == 0
         self._own_row = array.array(_INT64, _to_limbs(*own.columns))
         # This holds the matrix if the header is a reduction of its own.

@@ -290,7 +290,7 @@ class Presence:
         with self.changed:
             is_departing = self.replica.is_departing
         # A group that was asked to leave has not finished the training, even if `error` is None.
-        # Its script ends with GroupDrained, which `Manager.leave_with_script` does not pass on.
+        # With `Manager.leave_with_script`, `error` is None although GroupDrained ends the script.
         if is_departing:
             self.steps_file.depart()
         elif error is None:

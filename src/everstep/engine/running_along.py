@@ -154,8 +154,8 @@ class RunningAlong:
                 raise StepInterrupted("this group steps aside")
         # Suppose that the other members raised at once. Their failure round could begin before the
         # partial member has stepped aside. Its setback would not be counted, and the round would
-        # name the wrong cause. So they wait in this barrier, until the round that the partial
-        # member requests aborts it. `is_patient=False` gives the barrier a timeout.
+        # name the wrong cause. So they wait in this barrier. Stepping aside opens a failure round,
+        # which aborts the barrier. `is_patient=False` gives the barrier a timeout.
         group.meet(is_patient=False)
         raise StepInterrupted("the scripts of the replica groups differ")
 
