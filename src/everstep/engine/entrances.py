@@ -177,7 +177,7 @@ class Entrances:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the counts of a group at the same place in its loop. Release 0.2.0 sends none."""
+        """Take over the donor's counts. A donor of release 0.2.0 sends none."""
         self._iteration_lengths = list(state.get("lengths", ()))
         self._steps_since_entrance = state.get("since", 0)
         self._donor_began_mid_iteration = state.get("is_between", False)

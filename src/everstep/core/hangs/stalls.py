@@ -180,7 +180,7 @@ class StallJudge:
         )
 
     def is_overdue_even_if_busy(self, stall: Stall) -> bool:
-        """Return whether this stall is overdue, whatever the ranks of other nodes do."""
+        """Return whether this stall is overdue however busy the ranks are, on any node."""
         return stall.for_s >= (self._policy.timeout_s or max(OVERDUE_BUSY_S, self.limit_s))
 
     def _is_overdue(self, for_s: float) -> bool:

@@ -309,8 +309,8 @@ class JobState:
         self.began_at = 0.0
         self.missed: dict[str, Missed] = {}
         # Some group may hold state, but its name is unknown. This also prevents a new history.
-        # The record's `forgotten` lists the names in `missed`. If there are none, it is () when
-        # this flag is set, and None otherwise.
+        # The record's `forgotten` has the names in `missed`. An empty tuple there stands for this
+        # flag, and None means that no group is missed.
         self.are_holders_unknown = is_doubtful or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
         self.gone: dict[str, None] = BoundedDict(GONE_KEPT_MAX)
