@@ -362,7 +362,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         self.is_first = is_first
 
     def _write_if_first(self, step: int, last_step: bool = False) -> bool:
-        """Let the first group write a checkpoint if one is due. Return whether this one wrote."""
+        """Let the first group write a checkpoint if one is due. Return whether this group wrote."""
         if self._manager.is_running and not self.is_first:
             return False
         section: contextlib.AbstractContextManager[None] = contextlib.nullcontext()

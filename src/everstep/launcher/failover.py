@@ -134,7 +134,7 @@ class Access:
                 stack.enter_context(node.running())
                 news = self._watch(stack, node, config, is_quiet=not has_failover)
                 standing = _wait_for_leader(node, settings)
-            # The leader is None only if what answers at an endpoint has no failover.
+            # The leader is None only if a server without failover answers at an endpoint.
             if standing.leader is None or not stays_in_council:
                 self._connect_directly(standing)
                 return

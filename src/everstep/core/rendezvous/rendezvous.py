@@ -12,8 +12,8 @@ restored round are back, or until `return_timeout_s` have passed.
 A *world* is a job without replica groups, whose nodes all meet in one rendezvous, as with torchrun.
 If its script asks for replica groups, the world is *regrouped*: its rendezvous is closed, and each
 node goes on as a replica group of its own. seats.py gives each node a *seat*, which is the number
-of that group. The nodes stay connected to the closed rendezvous, which keeps it closed. So a node
-that comes later and asks to join the world learns at once that it must ask for a seat instead.
+of that group. The nodes stay connected, and the rendezvous stays closed as long as they do. So a
+node that comes later and asks to join the world learns at once that it must ask for a seat instead.
 """
 
 import itertools
