@@ -221,8 +221,9 @@ class Founding:
     def _found_unless_outdated(self, now: float) -> list[Effect]:
         """Found a history with the joiners that run the most common release of Everstep.
 
-        If the job has trained on while a joiner was kept out for its release, that joiner's
-        checkpoint may be outdated. It is told to start again, and nothing is founded yet.
+        A joiner with another release may have been kept out while the job trained on. Its
+        checkpoint may then be outdated. Such a joiner is told to start again, and nothing is
+        founded yet.
         """
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]
         outdated = [peer.member for peer in peers if peer.may_be_outdated]

@@ -441,8 +441,8 @@ class LighthouseMachine:
                 out += self._reconfigurer.suspect(member, Cause.PROCESS_EXITED, why, now)
                 out += self._reconfigurer.try_grant(now)
             else:
-                # If the whole job is to stop, the last member must not wait for a successor. The
-                # None makes that wait 0.
+                # If the whole job is to stop, the last member must not wait for a successor. So
+                # `grace_s` is 0 in that case.
                 peer = None if request.is_stop else self._roster.of(member)
                 grace_s = peer.hello.drain_grace_s if peer else 0.0
                 out += self._drain(member, now, SUCCESSOR_WAIT_FACTOR * grace_s)
@@ -470,6 +470,8 @@ class LighthouseMachine:
             cuts_earlier_wait_short = not successor_wait_s
             if not cuts_earlier_wait_short:
                 return []
+            # The request changes something only if the member waits for a successor to connect, or
+            # if the job is being stopped. A stop ends the wait for joiners too.
             awaits_successor = self._reconfigurer.successor_deadline is not None
             if not awaits_successor and not self._reconfigurer.is_stopped:
                 return []
