@@ -237,9 +237,9 @@ class CatchUp:
         assert progress.sweep is not None
         sweep = progress.sweep
         if pieces.fetched:
-            # A weight and its optimizer state may depend on each other. If only one of them has
-            # arrived in this step, the optimizer's update may spoil it again. So such chunks are
-            # left for the next step to look at again, unless this step has fetched nothing else.
+            # If a weight's chunk has arrived without its optimizer state, or the other way round,
+            # the next update may make the fetched chunk differ again. So that chunk does not count
+            # as done, unless this step has fetched only chunks of that kind.
             sweep.fetched.update(map(pieces.name_of, pieces.fetched_that_count_as_done()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1

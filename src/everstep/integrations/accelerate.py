@@ -241,7 +241,7 @@ class _ReplicaGroup(Accelerated):
     def skip_first_batches(
         self, original: Callable[..., Any], loader: Any, num_batches: int = 0
     ) -> Any:
-        """Skip no training batches, since that loader already resumes at the saved position."""
+        """Skip nothing in the training loader, which already resumes at the saved position."""
         return loader if loader is self._loader else original(loader, num_batches)
 
     def split_between_processes(self, _: object, inputs: Any, **__: Any) -> Any:

@@ -214,9 +214,9 @@ def _send_imported(channel: socket.socket, changed: list[str]) -> None:
 def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> None:
     """Turn this process into the script, the module or the program.
 
-    The caller should have as few frames as possible on the stack, and must catch nothing. The
-    interpreter then finishes as usual: it joins threads, runs atexit, and takes the exit code from
-    SystemExit.
+    The caller should have few frames on the stack, since they stay there while the script runs.
+    It must catch nothing, so that the interpreter joins threads, runs atexit, and takes the exit
+    code from SystemExit as usual.
     """
     flags = ["-u", "-m"] if run_as == MODULE else ["-u"]
     set_title([sys.executable, *flags, target, *args])
@@ -245,7 +245,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     if sys.version_info < (3, 14):
         namespace["__annotations__"] = {}
 
-    # The interpreter itself calls this function for `-m`. The public `run_module` would take the
+    # `python -m` calls `runpy._run_module_as_main` too. The public `run_module` would take the
     # namespace away when the module ends. The type stubs do not have the private name.
     run_module_as_main = getattr(runpy, "_run_module_as_main")  # noqa: B009
     # A script file is compiled into `code`. Any other target leaves `code` None, and runpy runs

@@ -17,7 +17,7 @@ from everstep.settings.config import count_in
 class SlurmTask:
     """This process's place in a Slurm job. Outside of Slurm all fields have their defaults."""
 
-    # The job's id. It survives a requeue, and differs between the tasks of a job array.
+    # The job's id. It survives a requeue, and differs between the jobs of a job array.
     job: str = ""
     # Slurm's name for this machine.
     node: str = ""

@@ -140,9 +140,9 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         """Return the job's time for a member that loads it at `at`. `spent` is its own ledger.
 
         The totals do not cover the gap from `until` to `at`. If the member was already running at
-        `until`, this method assumes that a living peer has sent the totals, and has waited since.
-        The gap then counts as disturbed. Otherwise the gap is added to no total, and so counts as a
-        restart of the whole job.
+        `until`, this method assumes that the totals come from a living peer. That peer has waited
+        during the gap, so the gap counts as disturbed. If the member started later, the gap is
+        added to no total, and so counts as a restart of the whole job.
         """
         gap_s = at - self.until
         was_running = 0 < gap_s < spent.total_ms / 1e3
