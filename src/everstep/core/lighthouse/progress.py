@@ -79,7 +79,7 @@ class ProgressJudge:
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: dict[MemberId, None] = {}
         # Those of `_waiting` that certainly wait in a step that the job still has to make. The
-        # others may have run past the job's end (see `limit_of`).
+        # rest of `_waiting` may have run past the job's end (see `limit_of`).
         self._waiting_before_end: dict[MemberId, None] = {}
         self._last_wait_began_at = 0.0
         # How long each member's last transfer of the state from other members took.

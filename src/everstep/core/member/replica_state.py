@@ -315,8 +315,8 @@ class ReplicaState:
         if self._next_beat_at is not None:
             stopwatch.note_heartbeat(self._next_beat_at, now)
         if not self.holds_state:
-            # Heartbeats repeat the latest report of a fetch until every rank has its part of the
-            # state, and for REPORT_REPEAT_S after that.
+            # A joiner holds the state only once every rank has its part. Heartbeats repeat the
+            # latest report of a fetch until then, and for REPORT_REPEAT_S after that.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None

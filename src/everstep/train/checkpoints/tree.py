@@ -134,7 +134,10 @@ class StateCopy:
         return values if self._copies_at_once else _on_host(values)
 
     def _manifest(self) -> bytes:
-        """Return this rank's tree as an encoded Manifest. Each tensor has a region of its own."""
+        """Return this rank's tree as an encoded Manifest.
+
+        A Manifest places tensors in numbered *regions* of bytes. Here each tensor has its own.
+        """
         nodes = tuple(
             TensorNode(
                 self._names[path],
