@@ -4,9 +4,9 @@ The count goes into the *page*, an array of 64-bit words (page.py) that is share
 the node's `everstep run`. step_probe.py is the agent's side. Steps do not count as heartbeats, so
 they activate none of the rank monitor's timeouts.
 
-Nothing here may ever crash a script. So a thread of ours dumps the stacks while it holds the GIL.
-If that thread has started but does not answer, the agent sends a signal instead. The signal's
-handler (page.py) dumps the stacks without the GIL, which may crash a process with running threads.
+Dumping the stacks without the GIL may crash a process with running threads. So a thread of ours
+dumps them while it holds the GIL. The agent takes the risk of a crash only if that thread has
+started but does not answer. It then sends a signal, whose handler (page.py) needs no GIL.
 """
 
 import atexit

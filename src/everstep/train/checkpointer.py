@@ -122,8 +122,8 @@ class Checkpointer(Checkpoints):
         self._warned_folders: set[str] = set()
         # When the last checkpoint was due, whoever wrote it.
         self._last_due_at = time.monotonic()
-        # When the checkpoint that is due became due, or None if none is. A checkpoint stays due
-        # over several steps if the previous save still runs.
+        # Since when a checkpoint has been due, or None while no checkpoint is due. A checkpoint
+        # stays due over several steps if the previous save still runs.
         self._overdue_since: float | None = None
         # The last committed step, if this group is the one that writes checkpoints. Otherwise None.
         self._step_to_save: int | None = None

@@ -329,9 +329,9 @@ class Admission:
             if state.round is not None:
                 return list(self._reconfigurer.notice_again(member))
             if state.is_founding:
-                # In a history's first quorum, the Switch gives one member the initial state, and
-                # the others copy it. If that member has missed its Switch, nobody holds the state.
-                # The answers to a round show whether anybody does.
+                # In a history's first quorum, the members copy one member's initial state. That
+                # member counts as holding state only once it has its Switch. If it has missed the
+                # Switch, nobody holds the state. The answers to a round show whether anybody does.
                 return self._reconfigurer.open_round(
                     (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
                 )

@@ -1,7 +1,7 @@
 """Puts a job's summary into sentences, for `everstep status` and `why`, and for notifications.
 
-summary.py builds the summary. A lighthouse of release 0.2.0 does not send all of its entries: those
-from condition.py are missing, for example. Such entries are read with `get` here.
+summary.py builds the summary. Some entries are missing in a summary from a lighthouse of release
+0.2.0, for example those from condition.py. Such entries are read with `get` here.
 """
 
 from collections.abc import Mapping
