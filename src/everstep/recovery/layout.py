@@ -90,7 +90,7 @@ def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]
 
 
 class _CheckOnly(dict[str, torch.Tensor]):
-    """Pass this dict to `_packed` as `tensors`, and numpy arrays are checked but not copied."""
+    """A dict of tensors whose type tells `_packed` to check numpy arrays without copying them."""
 
 
 def check_travels(state: Mapping[str, object]) -> None:
