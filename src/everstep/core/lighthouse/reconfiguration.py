@@ -542,6 +542,7 @@ class Reconfigurer:
         if self._state.stuck.get(member) is Cause.STUCK:
             refusal = Refused(RefusalCode.STUCK, "it stood still while the others waited", member)
         else:
+            # `new_incarnation` may append a Persist to `out`, which must come before the refusal.
             refusal = Refused(RefusalCode.EVICTED, detail, member, self._state.new_incarnation(out))
         return [*out, *self._roster.send(refusal, [member])]
 

@@ -213,8 +213,8 @@ class AutomaticBudget(RestartBudget):
         del raised
         policy = self._policy
         failures = self._failures.setdefault(group, _Failures())
-        # A script without a Manager counts no steps. So a start without steps has got further if it
-        # has run for long.
+        # A script without a Manager counts no steps. So a start without steps counts as progress if
+        # it has run for long.
         has_run_long = ran_s >= policy.progress_s
         is_further = (reached > failures.reached) if steps else has_run_long
         failures.futile_starts = 0 if is_further else failures.futile_starts + 1
