@@ -142,7 +142,7 @@ class Training:
 
 
 class Scenario:
-    """Kills group 2 after STEPS_BEFORE_KILL steps, and prints how this group is affected."""
+    """Runs in every group: kills group 2 after STEPS_BEFORE_KILL steps, and prints the effects."""
 
     def __init__(self, group: str, kill_time_file: Path, seed: int | None, stream: TextIO) -> None:
         self.group = group

@@ -259,4 +259,5 @@ class Notifier:
 
 def _is_ending(summary: dict[str, Any]) -> bool:
     """Return whether no group trains any more, while some agents have not ended yet."""
+    # "ending" says how the job has ended. It is None while an agent is still connected.
     return summary["ending"] is None and summary["state"] in ("finished", "not training")
