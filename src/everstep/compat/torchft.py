@@ -252,7 +252,7 @@ class DiLoCo(_CountsSteps):
 
 
 def _settings_of(optimizer: torch.optim.Optimizer) -> tuple[type, dict[str, object]]:
-    """Return the optimizer's class, and the settings with which it updates its first group."""
+    """Return the optimizer's class, and the settings of its first parameter group."""
     group = optimizer.param_groups[0]
     return type(optimizer), {name: group.get(name) for name in optimizer.defaults}
 

@@ -504,7 +504,7 @@ class Replica(ReplicaState):
         match event:
             case LookForDonor():
                 config = self.config
-                # There is one address for each rank of this group.
+                # `_lends_at` has one address for each rank of this group.
                 ranks = len(self._lends_at)
                 return self._send(
                     AskDonor(config.releases, config.min_replicas, config.replica_id, ranks)
@@ -631,8 +631,9 @@ class Replica(ReplicaState):
         self.units = self.plan.units
         self.partial = dict.fromkeys(self.plan.partial, Standing.ENTERED)
         if self.is_partial and self._is_below_minimum(self.quorum):
-            # Too few whole members are left to commit a step. So this one steps aside, and joins
-            # again without running along (P1). LATE is the setback that never keeps a group out.
+            # Too few whole members are left to commit a step. So this partial member steps aside,
+            # and joins again without running along (P1). It reports LATE, because that setback
+            # never keeps a group out.
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
             return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
