@@ -433,7 +433,7 @@ class _Run:
 
         A group is freed when its last reference goes, so the thread only has to clear the list.
         """
-        # If there are groups and none of them used our store, the script has made its own.
+        # If there are groups and none of them used our store, the script has made its own store.
         used_scripts_store = bool(groups) and not self._init_process_group_calls
         # The thread is not a daemon, because it must finish before the interpreter shuts down.
         freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")

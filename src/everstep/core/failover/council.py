@@ -437,9 +437,10 @@ class Council:
     def _force_lead(self, now: float, *, is_ordered: bool) -> None:
         """Become the only voter, in a term that every agent of the old council will follow.
 
-        The dead voters may have committed a newer record than this agent's. So the lighthouse
-        begins without a record, and waits to hear from every group. The record is kept only if the
-        operator gave the order and this agent is a voter, since Raft sends records only to voters.
+        The dead voters may have committed a newer record than this agent's. So this agent keeps its
+        record only if the operator gave the order. The agent must also be a voter, since Raft sends
+        records only to voters. Otherwise the lighthouse begins without a record, and waits to hear
+        from every group.
         """
         entry = self.raft.entry
         has_record = is_ordered and self.me in self.voters

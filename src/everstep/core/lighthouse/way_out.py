@@ -83,7 +83,7 @@ def has_just_begun(state: JobState, now: float) -> bool:
     if state.ended or now >= state.began_at + state.config.return_timeout_s:
         return False
     if state.current is None:
-        # A successor is a lighthouse whose job had another one before. Its epoch is above 1, since
+        # A successor follows an earlier lighthouse of the same job. Its epoch is above 1, since
         # each start raises the epoch. If the journal is lost, strangers are the only sign.
         is_successor = state.epoch > 1 or bool(state.strangers)
         return state.are_holders_unknown or (is_successor and bool(missed_groups(state, now)))

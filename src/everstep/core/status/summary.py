@@ -339,7 +339,7 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     has_agent_decided = bool(record.agent_action)
     if not has_agent_decided:
         # `_what_next` has the advice if the group's command is unknown (no agent has reported), or
-        # if an agent is still there to decide.
+        # if an agent is still there to decide whether to restart the group.
         if not report or _has_agent(record, job):
             return None
         gone = "no `everstep run` looks after it: if nothing else starts it again, run this"
