@@ -173,8 +173,9 @@ def request(
 def _check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: str) -> None:
     """Raise ConfigError if the response cannot have come from a lighthouse's API."""
     is_web_page = response.headers.get_content_type() == "text/html"
-    # The API never answers with the type text/html. But a web page with a 5xx status proves
-    # nothing, since it may come from a proxy whose lighthouse is temporarily down.
+    # The API never answers with the type text/html: even `job_report` gets text/plain. But a web
+    # page with a 5xx status proves nothing, since it may come from a proxy whose lighthouse is
+    # temporarily down.
     is_ok_or_not_found = response.status in (http.client.OK, http.client.NOT_FOUND)
     has_no_such_method = response.status in (
         http.client.METHOD_NOT_ALLOWED,

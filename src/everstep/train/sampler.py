@@ -147,7 +147,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         # The epoch of the script's loop: `batches()` ends when this epoch does. In contrast,
         # `_job_epoch` is the epoch that the committed samples have reached.
         self._loop_epoch = 0
-        # The argument of `epochs()`. It is EPOCHS_MAX in an endless loop, and 0 outside of both.
+        # The argument of `epochs()` during that loop, EPOCHS_MAX in an endless loop, and else 0.
         self._epoch_count = 0
         self._is_endless = False
         # True while the loader is read through `batches()` or `steps()`.
@@ -294,7 +294,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._is_iterating = False
 
     def set_epoch(self, epoch: int) -> None:
-        """Make the next loop run to the end of `epoch`. Samples left of earlier epochs are skipped.
+        """Make the next loop run to the end of `epoch`. The rest of earlier epochs is skipped.
 
         A loop over `epochs` does not need this.
         """

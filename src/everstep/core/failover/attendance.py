@@ -61,8 +61,8 @@ class Attendance:
 
         A voter that does not answer normally stays in the result until it counts as gone (GONE_S).
         It is left out at once with `drop_silent`, or while another voter wants to leave. The leaver
-        exits sooner than GONE_S. If the silent voter still counted then, the voters that answer
-        might be too few for a majority.
+        would exit before the silent voter counts as gone. The remaining voters that answer might
+        then be too few for a majority.
         """
         answering = self.answering(now)
         known = [voter for voter in voters if voter in self._contacts]
