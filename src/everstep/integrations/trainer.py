@@ -88,7 +88,7 @@ def write_on_main(
 
     # `evaluate` divides batches among the groups. A single dummy batch goes to the first group, and
     # the others wait for its result. If no result comes, every other group runs the batch itself.
-    # So the lambda writes only in the group that is first by then.
+    # Only one of them may write, so the lambda checks whether its group is the first by then.
     is_written = engine_of(manager).evaluate(
         [None], lambda _: write_if(manager.participating_rank() == 0), runs_modules=False
     )

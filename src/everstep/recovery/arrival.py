@@ -190,9 +190,9 @@ class Arrival:
         parts = self._parts(index)
         local_parts = self._local_parts(index, self.chunks.size(index))
         self._staging_buffers.pop(index, None)
-        # Nothing is copied if the part is our own memory already, or if `local_parts` is None,
-        # which it never is for a chunk that has passed `may_have`.
+        # `local_parts` is never None here, since the chunk has passed `may_have`.
         for part, local in zip(parts, local_parts or parts, strict=True):
+            # A part that is our own memory already needs no copy.
             if part.data_ptr() != local.data_ptr():
                 part.copy_(local)
         self._written_chunks.add(index)
