@@ -525,7 +525,7 @@ def test_a_spare_node_goes_to_the_replica_group_that_lacks_one(
             "--rdzv-conf", "last_call_timeout=0.1,node_id=d", source,
         )  # fmt: skip
         assert agent.expect_line("group") == "group 1 1"
-        clients["c"].stand(NodeHealth.FINISHED)
+        clients["c"].report_health(NodeHealth.FINISHED)
         assert agent.wait() == 0
 
 

@@ -594,7 +594,7 @@ class Agent:
                 case StopWorkers(group, _, how):
                     self._stop_workers(group, how)
                 case ReportHealth(group, health):
-                    self._rendezvous[group].stand(health)
+                    self._rendezvous[group].report_health(health)
                 case CloseGroup(group, reason, exit_code):
                     self._rendezvous[group].close_soon(reason, exit_code)
                 case GroupEnded(group, code, why, is_closed_by_others):

@@ -19,7 +19,7 @@ METRICS = {
     "groups_training": ("gauge", "Replica groups that train."),
     "groups_wanted": (
         "gauge",
-        "Replica groups that should: all that are known and have not left on purpose.",
+        "Replica groups that should train: all that are known and have not left on purpose.",
     ),
     "step": ("gauge", "Committed optimizer steps."),
     "steps_per_second": ("gauge", "Committed steps a second, over the last 15 s."),

@@ -254,13 +254,16 @@ class NodeClient:
         """Return a `torch.distributed.Store` of this round, in the TCPStore that rank 0 opened."""
         return round_store(info.store, str(info.round))
 
-    def stand(self, health: NodeHealth) -> None:
+    def report_health(self, health: NodeHealth) -> None:
         """Report this node's health in its round.
 
         The rendezvous is closed when all nodes that are not UNHEALTHY have reported FINISHED.
         """
         with self._changed:
             self._send(self._machine.report_health(health))
+
+    # Releases 0.1.0 and 0.2.0 offered that method under this name.
+    stand = report_health
 
     @property
     def is_registered(self) -> bool:
