@@ -17,6 +17,7 @@ A broadcast waits for all ranks of all groups. So these forward passes cannot br
 - a pass on ranks that hold parts of the model, since pipeline stages run one after another.
 
 Such a pass uses the kept values, except for buffers that the script has written to since the vote.
+A call of the inner module uses the kept values only if the script has never called the wrapper.
 
 Buffers thus differ between groups, also in derived models such as an EMA. So they must never be
 compared between groups, and a joiner may take them from any member.

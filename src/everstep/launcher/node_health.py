@@ -129,7 +129,7 @@ def clock(target: LinkTarget) -> Finding | None:
         with contextlib.closing(
             connect(target, target.urls[0], CLOCK_REQUEST_TIMEOUT_S)
         ) as connection:
-            date = request(connection, target, "GET", "/healthz", "read").headers["Date"]
+            date = request(connection, target, "GET", "/healthz", scope="read").headers["Date"]
         skew_s = abs(time.time() - email.utils.parsedate_to_datetime(date).timestamp())
     except (
         OSError,

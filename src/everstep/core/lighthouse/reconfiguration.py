@@ -340,6 +340,7 @@ class Reconfigurer:
             suspects=state.suspects,
             is_founding=state.is_founding,
             departed=state.departed,
+            # `count_round` needs this list only if all survivors have said Goodbye (`departed`).
             may_return=self.may_return() if state.departed else (),
         )
         match count_round(view):
@@ -599,7 +600,7 @@ class Reconfigurer:
         state = self._state
         assert state.current is not None
         unaware = self._roster.unaware_of(state.current)
-        forms = self._roster.split_by_known(state.current, None, unaware)
+        forms = self._roster.split_by_known(state.current, base=None, members=unaware)
         return [Send(Switch(state.current.id, change), links) for change, links in forms]
 
     def next_deadline(self) -> float | None:

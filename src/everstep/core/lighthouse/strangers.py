@@ -255,7 +255,7 @@ class Strangers:
         if not self._names_unknown_quorum(hello) or state.is_state_given_up or state.has_holder():
             return []
         others = (name for name in hello.peers if name != hello.report.member.replica_id)
-        are_new = [state.note_missed(name, now, None) for name in others]
+        are_new = [state.note_missed(name, now, branch=None) for name in others]
         return [state.persist()] if any(are_new) else []
 
     def _advance_ids_past(self, hello: Hello) -> None:
