@@ -159,7 +159,10 @@ class Strikes:
         self._job.restore_power()
 
     def _replace_node(self, planned: Planned, node: str) -> None:
-        """Cut the node's power for good, and start a machine with another name and address."""
+        """Cut the node's power for good, and start a machine with another name and address.
+
+        For this kind of failure, "first-node", the schedule always picks the oldest node.
+        """
         job = self._job
         job.cut_power(node)
         job.pause(planned.outage_s)

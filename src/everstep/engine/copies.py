@@ -95,8 +95,8 @@ class Copies:
         the weights of rank 0. Any other difference raises ReplicasDiffer on all ranks.
 
         Call this after the step has committed and before the optimizer steps. The vote must come
-        first, since its comparison can repair a group's wrong weights from the other groups. This
-        method could only raise for those weights.
+        first, since its comparison can repair a group's wrong weights from the other groups. If
+        this method ran before the vote, it would raise an error for those weights instead.
         """
         if self._are_equal("the copies' weights", self._comparison.digest(step)):
             return

@@ -109,8 +109,8 @@ class Reducer:
         # This keeps the values that a joiner has received for buffers and submodules which its
         # script has not created yet.
         self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
-        # Whether all members have the same weights. If the module is wrapped after the first step,
-        # this is False until its first forward pass has broadcast them.
+        # False while the first member's weights have yet to be broadcast. The first forward pass
+        # does that, for a module that is wrapped with `init_sync` after the first step has begun.
         self._are_weights_shared = not (init_sync and engine.has_ever_begun)
         self._has_checked_sharding = False
 

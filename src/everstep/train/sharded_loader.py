@@ -141,7 +141,7 @@ class ShardedLoader(Generic[Shard]):
         return in_steps(
             self._engine,
             self._batches(),
-            lambda number: number < self._local_batches and self._has_more(),
+            wants_more=lambda number: number < self._local_batches and self._has_more(),
         )
 
     def state_dict(self) -> dict[str, object]:
@@ -356,6 +356,7 @@ class ShardedLoader(Generic[Shard]):
         self._engine.complete_reductions()
 
     def step_decided(self, decision: StepResult) -> None:
+        # An aborted step has no contributions, so nothing is committed below.
         drawing = {
             str(member): contribution
             for member, contribution in decision.contributions.items()
