@@ -396,9 +396,11 @@ class Recovery:
                     transfers = [
                         self._transfer(plan.lineage, each, plan.donors_of(each)) for each in joiners
                     ]
+                    # One snapshot serves all these joiners, since either all or none run along.
                     snapshot = self._snapshot(plan, joiners[0])
+                    shared_key = transfers[0].key
                     # Callbacks run in reverse order, so the snapshot is revoked first.
-                    loans.callback(presence.transport.withdraw, transfers[0].key)
+                    loans.callback(presence.transport.withdraw, shared_key)
                     loans.callback(snapshot.revoke)
                     presence.transport.offer(snapshot, transfers)
                 names = ",".join(transfer.joiner.name for transfer in transfers)

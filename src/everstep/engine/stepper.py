@@ -268,7 +268,7 @@ class Stepper:
         # While a failure is being handled, nothing is issued. `_drive` does that afterwards.
         if not isinstance(move, Reduce):
             return
-        # `_drive` also takes over if this step's earlier reductions were issued in an older quorum.
+        # If the earlier reductions were issued in an older quorum, leave the issuing to `_drive`.
         if self._journal.issued_in not in (None, move.quorum.id):
             return
         # Issuing blocks until the other members have reached the same reduction.

@@ -42,7 +42,7 @@ LINK_WAIT_S = 9.0
 RETRY_PAUSE_S = 0.1
 # The maximum number of connections that wait to be routed. Beyond it the oldest is cut.
 UNROUTED_MAX = 1024
-# This many bytes are enough to route a connection, and every request has more.
+# A connection is routed once it has sent this many bytes, or a whole line.
 _HEAD_BYTES = 24
 
 ProtocolFactory = Callable[[], asyncio.Protocol]

@@ -20,7 +20,8 @@ from everstep.core.status.node_book import NodeBook
 from everstep.core.status.node_news import NodeNews, Order, OrderKind
 from everstep.core.status.summary import stall_of_members
 
-# One job's status, as in the `jobs` of /api/v1/status.
+# One job's status, as in the `jobs` of /api/v1/status. Despite its name, the list "members" in
+# it has rows for outsiders too. The list "quorum_members" names only the groups in the quorum.
 Status = Mapping[str, Any]
 Send = Callable[[Order, list[int]], None]
 
@@ -135,7 +136,7 @@ class Orders:
             if status is None or self.book.links_of(name) != links:
                 return
             if _holds_no_state(name, status) and name not in _strangers(status):
-                self._send(Order(OrderKind.END, name, DRAINED, 0.0), links)
+                self._send(Order(OrderKind.END, name, DRAINED, within_s=0.0), links)
 
         if links and name not in self._drain_timers:
             self._drain_timers[name] = asyncio.get_running_loop().call_later(
@@ -212,7 +213,8 @@ class Orders:
         for row in status["members"]:
             name = row["replica_id"]
             if row["connected"] and not row["holds_state"] and row["activity"] != "waiting":
-                self._send(Order(OrderKind.END, name, OUTLIVED, 0.0), self.book.links_of(name))
+                order = Order(OrderKind.END, name, OUTLIVED, within_s=0.0)
+                self._send(order, self.book.links_of(name))
 
 
 def _display_name(name: str) -> str:

@@ -44,6 +44,7 @@ class LinkTarget:
 
     url: str
     credentials: auth.Credentials
+    # How long a link keeps trying to open, over all attempts. An HTTP request has this timeout too.
     connect_timeout_s: float = 30.0
     # The option or environment variable that `url` came from, for error messages.
     named_by: str = "EVERSTEP_LIGHTHOUSE"
