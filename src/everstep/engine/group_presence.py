@@ -91,7 +91,7 @@ class RankPresence(Presence):
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
     # The leader hosts a store through which the ranks exchange values. A follower keeps that
-    # store's address and key here.
+    # store's address here, with the key that authenticates connections to it.
     _siblings_store_access: tuple[str, bytes]
 
     def __init__(self, settings: ManagerSettings, config: ReplicaConfig, host: str | None) -> None:
@@ -281,8 +281,8 @@ class LeaderPresence(RankPresence):
                 f"ranks {missing} of this replica group did not connect to rank 0 in time; "
                 f"is WORLD_SIZE={self.group_size} correct?"
             )
-        # The lighthouse is told the agent's name for each rank ("" without an agent), and the
-        # versions of Everstep that the ranks run.
+        # The lighthouse is told the name that each rank has got from its agent ("" without an
+        # agent), and the versions of Everstep that the ranks run.
         workers = (self._worker_name, *self._channel.workers())
         releases = tuple(sorted({*self._config.releases, *self._channel.releases}))
         self._config = dataclasses.replace(

@@ -535,7 +535,7 @@ class Agent:
             case WorkloadAction.ExcludeThisNode:
                 for rendezvous in self._rendezvous.values():
                     rendezvous.report(ExcludeNode(why))
-                # This warns once for the whole node, and so uses only the last group's link.
+                # Warn once for the whole node. Every group's rendezvous gives the same message.
                 log.warning("%s", rendezvous.exclusion_message(why))
                 self._queue.put(DrainRequested(why))
             case WorkloadAction.ShutdownWorkload:

@@ -36,10 +36,11 @@ class NodeHealth:
 
     All groups of a node share one NodeHealth, and any thread may use it.
 
-    A check has two parts. `verdict` always waits for the user's command. It waits for the quick
-    checks only the first time. After a failure they run on a background thread, and a fault that
-    they find goes to `on_fault`, not into the verdict. If this is the job's only node, they run in
-    the background the first time too, since no other machine could replace this one.
+    A check consists of the user's command and the quick checks. `verdict` always waits for the
+    command, but waits for the quick checks only the first time. After a failure the quick checks
+    run on a background thread, and a fault that they find goes to `on_fault`, not into the verdict.
+    If this is the job's only node, they run in the background the first time too, since no other
+    machine could replace this one.
 
     Two kinds of fault do not exclude the node. They are logged if the first check finds them:
 

@@ -6,7 +6,8 @@ The watch runs in the agent (the node's `everstep run`). It sends the step count
 
 A *stall* is a time without a step that exceeds a limit. It may be harmless, such as a long
 validation, so at first it is only reported. `--restart-on-hang` acts once the stall is *overdue*:
-all ranks have been idle for a while, or it has lasted very long. See core/hangs/stalls.py.
+all ranks have been idle for a while, or it has lasted very long. A rank is *busy* if its stack
+changes or it does I/O, and *idle* otherwise. See core/hangs/stalls.py.
 """
 
 import dataclasses
@@ -30,8 +31,9 @@ from everstep.monitor.reader import Monitor
 from everstep.monitor.step_probe import StepProbe, samples_of
 
 POLL_S = 1.0
+FASTEST_POLL_S = 0.1
 # The watch polls at least this many times within the stall limit: with a limit of 3 s, it polls
-# every 0.3 s. But it never polls faster than every 0.1 s.
+# every 0.3 s. But it never polls faster than every FASTEST_POLL_S.
 POLLS_PER_LIMIT_MIN = 10
 # After this many steps without a Manager, the script is assumed to train without one.
 STEPS_OF_TRAINING = 10
@@ -89,8 +91,7 @@ class StepWatch:
         )
         self._judge = StallJudge(policy)
         shortest_limit_s = min(policy.floor_s, self._judge.limit_s)
-        fastest_poll_s = POLL_S / POLLS_PER_LIMIT_MIN
-        wanted_poll_s = max(shortest_limit_s / POLLS_PER_LIMIT_MIN, fastest_poll_s)
+        wanted_poll_s = max(shortest_limit_s / POLLS_PER_LIMIT_MIN, FASTEST_POLL_S)
         self._poll_s = min(wanted_poll_s, POLL_S)
         self._ranks: dict[str, _Rank] = {}
         self._ended: set[str] = set()

@@ -314,8 +314,8 @@ class Jobs:
         assert self._server is not None
         journal = self._state.journal(job_id) if self._state is not None else None
         record = journal.load() if journal is not None else self._records_of_crashed.get(job_id)
-        is_doubtful = journal is not None and bool(journal.why_lost)
-        machine = self._new_machine(job_id, self._settings, record, is_doubtful)
+        is_journal_damaged = journal is not None and bool(journal.why_lost)
+        machine = self._new_machine(job_id, self._settings, record, is_journal_damaged)
         publish = functools.partial(self._publish, job_id, self.streams.begin(job_id))
         if record is not None:
             self.restored_at[job_id] = time.monotonic()
