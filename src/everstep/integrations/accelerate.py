@@ -6,9 +6,9 @@
     for epoch in loader.epochs(3):
         for batch in loader:
 
-The Accelerator believes that it trains alone, in one process. This module adds what several groups
-need: it picks this group's samples, averages the gradients, and registers the state that a joining
-group takes over.
+This module switches accelerate's own distributed training off, and adds what several groups need:
+it picks this group's samples, averages the gradients, and registers the state that a joining group
+takes over.
 
 The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
 *main* process, which alone saves and logs. If that group dies, the next takes over.
@@ -78,10 +78,9 @@ class Accelerated:
         self._wrappers: dict[torch.nn.Module, DistributedDataParallel] = {}
         self.is_main = False
         # accelerate sees LOCAL_RANK, so it would average gradients and divide the samples among
-        # this group's ranks by itself. Make it believe that there is only one process.
+        # this group's ranks by itself. Its `DistributedType.NO` switches that off.
         self._states = (importlib.import_module("accelerate").PartialState(), accelerator.state)
         for state in self._states:
-            # This is accelerate's `DistributedType.NO`.
             state.distributed_type = type(state.distributed_type)("NO")
             state.num_processes = 1
         override_methods(accelerator, self.prepare_model, self.prepare_optimizer, self.no_sync)

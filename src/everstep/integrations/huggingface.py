@@ -224,7 +224,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         if token_count is not None and self._trainer.args.average_tokens_across_devices:
             token_count = torch.as_tensor(token_count, dtype=torch.float32)
             # If a group dies between this reduction and `backward()`, the engine would warn that
-            # the count still includes that group. That matters for a sum, but this is an average.
+            # `token_count` still includes that group. That matters for a sum, not for an average.
             # The warning also advises a change to the script, and users cannot change this code.
             engine_of(self.manager).advice.may_warn_of_counts = False
             self.manager.allreduce(token_count).wait()

@@ -270,12 +270,12 @@ class _ThreadedFinalize(_Hook):
         return state
 
 
-def _keep_first(count: Callable[[int], int]) -> Callable[[Sequence[int]], Sequence[int]]:
+def _keep_first(how_many: Callable[[int], int]) -> Callable[[Sequence[int]], Sequence[int]]:
     """Return a rank assignment that keeps the first ranks active, and makes the others spares.
 
-    `count` gets the number of ranks that are there, and returns how many of them stay active.
+    `how_many` gets the number of ranks that are there, and returns how many of them stay active.
     """
-    return lambda ranks: ranks[: count(len(ranks))]
+    return lambda ranks: ranks[: how_many(len(ranks))]
 
 
 def _max_active_world_size(

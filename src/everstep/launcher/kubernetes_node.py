@@ -74,14 +74,16 @@ class KubernetesNode:
         return shell_command("kubectl", "taint", "nodes", self.name, f"{TAINT}-")
 
     def _set_taint_and_condition(self, reason: str) -> None:
-        node, server_time = self._request("GET", "")
+        node, server_time = self._request("GET", subresource="")
         taints = node["spec"].get("taints", [])
         if all(taint["key"] != TAINT for taint in taints):
             # A patch replaces the whole list of taints. With `resourceVersion`, the patch fails
             # instead of overwriting a concurrent change.
             version = {"resourceVersion": node["metadata"]["resourceVersion"]}
             taints = [*taints, {"key": TAINT, "effect": "NoSchedule"}]
-            self._request("PATCH", "", {"metadata": version, "spec": {"taints": taints}})
+            self._request(
+                "PATCH", subresource="", patch={"metadata": version, "spec": {"taints": taints}}
+            )
         condition = {
             "type": CONDITION,
             "status": "True",

@@ -142,7 +142,7 @@ class NodeClient:
     def shutdown(self, reason: str = "") -> None:
         """Leave, and end the link and its thread."""
         self.leave(reason)
-        self._client.close(None, LEAVE_TIMEOUT_S)
+        self._client.close(goodbye=None, timeout_s=LEAVE_TIMEOUT_S)
 
     # ---- rounds
 

@@ -60,9 +60,11 @@ class Attendance:
         """Return the agents willing to vote: first the current voters, then others that answer.
 
         A voter that does not answer normally stays in the result until it counts as gone (GONE_S).
-        It is left out at once with `drop_silent`, or while another voter wants to leave. The leaver
-        would exit before the silent voter counts as gone. The remaining voters that answer might
-        then be too few for a majority.
+        With `drop_silent` it is left out at once.
+
+        A silent voter is also left out at once while another voter wants to leave. Otherwise it
+        would still be a voter when the leaver exits. The voters that answer might then be too few
+        for a majority.
         """
         answering = self.answering(now)
         known = [voter for voter in voters if voter in self._contacts]

@@ -212,8 +212,8 @@ class Replica(ReplicaState):
     def next_deadline(self) -> float | None:
         """Return when `tick` has something to do next, or None."""
         leave_at = None if self.has_left else self._leave_deadline
-        look_at = self._check_lateness_at if self._may_be_late else None
-        deadlines = (self._next_beat_at, self._resend_failure_at, leave_at, look_at)
+        lateness_at = self._check_lateness_at if self._may_be_late else None
+        deadlines = (self._next_beat_at, self._resend_failure_at, leave_at, lateness_at)
         return min((at for at in deadlines if at is not None), default=None)
 
     # ---- the link (L1 to L6)
@@ -791,11 +791,11 @@ class Replica(ReplicaState):
             self.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
             return out
         # This group's weights are the wrong ones.
-        aborts = self._leave_quorum()
+        sever = self._leave_quorum()
         self._drop_state()
         self.may_have_voted_without_state = True
         self.waiting_for = "an invitation to recover the state of the other groups"
-        return [*aborts, *out]
+        return [*sever, *out]
 
     def _vote_ended(self, event: VoteEnded, now: float) -> list[Effect]:
         """Commit or abort the step, and adopt a proposal that all members voted for (T4)."""

@@ -210,8 +210,8 @@ class Checkpoint:
         parts = []
         for index, place in zip(request, places, strict=True):
             part = data[place.offset - start : place.offset - start + place.length]
-            is_verified = self.proof is not None
-            if is_verified and files.digest_of(part) != self._digests.get((name, place.offset)):
+            has_proof = self.proof is not None
+            if has_proof and files.digest_of(part) != self._digests.get((name, place.offset)):
                 raise Damaged(f"{index.fqn} in {name} does not have the digest it was saved with")
             parts.append((index, part))
         return parts
