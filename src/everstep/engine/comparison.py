@@ -269,9 +269,9 @@ class Comparison:
                 self._first_step = step
             return Finding(Verdict.EQUAL)
 
-        # The message names the first parameter that differs by more than rounding, and says since
-        # which steps. Those steps are known only for the part that the vote has compared. So sort
-        # that part's parameters to the front.
+        # The message names the first parameter that differs by more than rounding, and adds `when`.
+        # But `when` is known to be true only of the part that the vote has compared. So sort that
+        # part's parameters to the front.
         suspects = layout.indices(digest_step % layout.parts)
         differing.sort(key=lambda index: index not in suspects)
         for watched in (layout.watched[index] for index in differing):

@@ -48,6 +48,7 @@ class FirstWeights:
     def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
         self._presence = presence
         self._state = state
+        # Nothing is compared here. The Comparison only lists the registered modules and optimizers.
         self._comparison = comparison
         self._hook: RemovableHandle | None = None
         self._thread = threading.current_thread()
@@ -137,11 +138,16 @@ class FirstWeights:
         presence = self._presence
         assert isinstance(presence.transport, HttpTransport)
         started_at = time.monotonic()
-        # `pieces` receives all chunks of the state into our own tensors.
+
+        def all_chunks(pieces: Pieces) -> range:
+            return range(pieces.chunk_count)
+
+        # `pieces` receives the state into our own tensors. `roles` tells it which of those tensors
+        # are weights, and which are an optimizer's state.
         pieces = Pieces(
             own_state,
-            roles_of(self._comparison),
-            lambda it: range(it.chunk_count),
+            roles=roles_of(self._comparison),
+            choose=all_chunks,
             reusable_regions=self.unplaced_tensors,
         )
         address = donor.addresses[presence.group_rank]

@@ -6,7 +6,7 @@ gets. A DataLoader's workers fetch ahead, so this rank's blocks pass through the
 
     drawn for the loader  ->  `_prefetched`  ->  given to the script  ->  `_used`  ->  committed
 
-When the members change, a prefetched block may now be another member's. The loader will still
+When the members change, a prefetched block may now be another rank's. The loader will still
 deliver its batch, which is then stale, and is dropped.
 
 With `global_batch_size` the number of steps must not depend on failures. If a step commits without
@@ -160,8 +160,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._slot = 0
         self._slots = 1
         self._step_blocks = 1
-        # How many of the step's blocks this member takes. With fewer blocks than slots it may be 0.
-        # The member then still gets a batch, which does not count.
+        # How many of the step's blocks this rank takes. With fewer blocks than slots it may be 0.
+        # The rank then still gets a batch, which does not count.
         self._local_blocks = 1
 
         # The blocks that the loader has been given, and whose batches it has not delivered yet.
@@ -325,7 +325,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             yield [self._index(position) for position in block]
 
     def __len__(self) -> int:
-        """Return how many batches this member has left in the epoch, if the quorum stays as it is.
+        """Return how many batches this rank has left in the epoch, if the quorum stays as it is.
 
         Before the first step all groups are assumed to be there, since a scheduler that is made
         then needs the length of an undisturbed epoch.
@@ -599,7 +599,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     # ---- drawing
 
     def _accept_batch(self) -> bool:
-        """Return whether the batch that the loader has just delivered is still this member's."""
+        """Return whether the batch that the loader has just delivered is still this rank's."""
         if not self._engine.samples.have_drawn:
             # The script may have reduced a tensor of its own after the previous step, such as a
             # loss for its log. That has opened a step, which is aborted here.
@@ -634,19 +634,19 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return not self._used and self._engine.ends_epoch(self._job_epoch > self._loop_epoch)
 
     def _is_next_block(self, block: list[int]) -> bool:
-        """Return whether this is the block that this member takes next."""
+        """Return whether this is the block that this rank takes next."""
         self._update_slot()
         return not self.is_at_end and block == self._draw(len(self._used))
 
     def _drop_reassigned(self) -> None:
-        """Forget the blocks that the script holds, if they are no longer this member's."""
+        """Forget the blocks that the script holds, if they are no longer this rank's."""
         if self._used:
             self._update_slot()
             if self._used[0] != self._draw(0):
                 self._used.clear()
 
     def _draw(self, number: int) -> list[int]:
-        """Return the positions of this member's batch `number`. This changes nothing.
+        """Return the positions of this rank's batch `number`. This changes nothing.
 
         Batch 0 is its first in the step at hand. Higher numbers reach into the later steps.
         """
@@ -655,7 +655,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._stream.block(self._block_number(number, slot, self._slots), self._batch_size)
 
     def _block_number(self, draw: int, slot: int, slots: int) -> int:
-        """Return the number of the block that the member in `slot` gets in this draw.
+        """Return the number of the block that the rank in `slot` gets in this draw.
 
         With 8 blocks a step and 3 slots, slot 1 gets the blocks 1, 4 and 7 in its draws 0 to 2. Its
         draw 3 is the first of the next step, and gets block 8 + 1.
@@ -674,7 +674,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._global_batch_size // self._batch_size
 
     def _is_beyond_epoch(self, number: int) -> bool:
-        """Return whether this member's batch of that number belongs to the next epoch.
+        """Return whether this rank's batch of that number belongs to the next epoch.
 
         The first position of the batch's step decides, so all members agree on where an epoch ends.
         """
@@ -696,9 +696,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         slot = groups.index(me) * shares + share
         slots = len(groups) * shares
         if self._reduced_blocks and (slot, slots) != (self._slot, self._slots):
-            # A GradScaler has skipped the previous step. That step's blocks are still in `_used`,
-            # and would commit with this step. But the slots have changed since, and a member that
-            # has just joined has no such blocks. So they are dropped, and drawn again.
+            # If a GradScaler skips a step, `step_decided` is not called. The step's reduced blocks
+            # stay in `_used`, to commit with the next step. Here the slots have changed in between,
+            # and a member that has just joined has no such blocks. So drop ours, to be drawn again.
             self._used.clear()
             self._reduced_blocks = 0
         self._slot = slot

@@ -438,9 +438,9 @@ class Council:
         """Become the only voter, in a term that every agent of the old council will follow.
 
         The dead voters may have committed a newer record than this agent's. So this agent keeps its
-        record only if the operator gave the order. The agent must also be a voter, since Raft sends
-        records only to voters. Otherwise the lighthouse begins without a record, and waits to hear
-        from every group.
+        record only if the operator gave the order. An agent that is no voter has no record to keep,
+        since Raft sends records only to voters. Without a record, the lighthouse waits to hear from
+        every group.
         """
         entry = self.raft.entry
         has_record = is_ordered and self.me in self.voters

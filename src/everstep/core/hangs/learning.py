@@ -5,13 +5,13 @@ safety factor times the longest of these reports, and never less than a floor.
 
 The table compares the two uses. A *section* is a block of the script in `with es.section()`.
 
-                         an agent                          the lighthouse
-    its code             core/hangs/limits.py              core/lighthouse/progress.py
-    who reports          the ranks of its node             the members of the quorum
-    the interval         a section, or between heartbeats  computing between two collectives
-    who measures it      the rank, in monitor/track.py     the member, which sends it in Heartbeat
-    limit learned after  16 intervals of one rank          10 steps of a member
-    the factor           5, or --ft-safety-factor          10
+                         an agent                            the lighthouse
+    its code             core/hangs/limits.py                core/lighthouse/progress.py
+    who reports          the ranks of its node               the members of the quorum
+    the interval         a section, or between heartbeats    computing between two collectives
+    who measures it      the rank, in monitor/track.py       the member, which sends it in Heartbeat
+    limit learned after  16 intervals of one rank            10 steps of a member
+    the factor           5, or --ft-safety-factor            10
 
 The safety factor is an idea of NVIDIA's resiliency extension.
 """

@@ -56,7 +56,7 @@ def resume(
         if not leader_proposal:
             break
         step = int(leader_proposal)
-        checkpoint = Checkpoint.at(storage, "", step)
+        checkpoint = Checkpoint.at(storage, subfolder="", step=step)
         state, own_damage = _load(checkpoint, rank, script_state)
         # All ranks adopt the first error that any rank reports, so they all decide alike.
         damage = next(filter(None, all_gather(f"damage {tries}", own_damage)), b"")
@@ -85,7 +85,9 @@ def _candidates(storage: Storage, expected_step: int | None) -> Iterator[int]:
     listed = files.steps_among(storage.list())
     # `was_completed` also holds for a checkpoint that has lost its `.metadata` file. Such a
     # checkpoint is tried too, so that it is reported as damaged and not skipped silently.
-    steps = (step for step in listed if Checkpoint.at(storage, "", step).was_completed)
+    steps = (
+        step for step in listed if Checkpoint.at(storage, subfolder="", step=step).was_completed
+    )
     newest = next(steps, None)
     if expected_step is not None and (newest is None or newest < expected_step):
         raise RecoveryFailed(
