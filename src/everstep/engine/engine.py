@@ -307,6 +307,7 @@ class Engine:
         """Write the job's last checkpoint, unless it exists or other groups continue the job."""
         if self._stepper is not None and self._stepper.recovery.is_torn:
             # This group never got the complete state, so another group writes the last checkpoint.
+            # With None, `end` writes nothing, and only waits for a save that is under way.
             self.live_state.checkpoints.end(None)
             return
         # The group that was to write the checkpoint may have left since the last step. So choose
@@ -315,7 +316,6 @@ class Engine:
         is_first = self._main_rank.participating_rank(presence) == 0
         checkpoints = self.live_state.checkpoints
         checkpoints.step_committed(self._last_step, is_due=False, is_first=is_first)
-        # With None, `end` writes nothing, and only waits for a checkpoint that is being written.
         checkpoints.end(None if presence.replica.others_stay else self.live_state.save)
 
     def end_block(self, error: BaseException | None) -> None:

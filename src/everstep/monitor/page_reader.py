@@ -15,11 +15,12 @@ from everstep.monitor.page import ROW_WORDS, ROWS_MAX, Words, row_start
 
 
 class _Intervals(NamedTuple):
-    """What the page says of one kind of interval."""
+    """How many intervals of one kind the rank has measured, and the longest recent one."""
 
-    # A section's name, HEARTBEAT or OUTSIDE.
+    # A section's name for the time within that section, HEARTBEAT for the time between heartbeats,
+    # or OUTSIDE for the time outside of all sections.
     key: str
-    number: int
+    how_many: int
     longest_ns: int
 
 
@@ -133,7 +134,9 @@ def _open_section(name: str, since_ns: int, thread: int, flags: int) -> Section:
 def _observed(intervals: list[_Intervals]) -> dict[str, Observed]:
     """Combine the counts and longest intervals by key. Several threads may use the same name."""
     observed: dict[str, Observed] = {}
-    counted = [(it.key, Observed(it.number, it.longest_ns / 1e9)) for it in intervals if it.number]
+    counted = [
+        (it.key, Observed(it.how_many, it.longest_ns / 1e9)) for it in intervals if it.how_many
+    ]
     merge(observed, counted)
     return observed
 

@@ -332,7 +332,8 @@ def tune_if_same_host(sock: socket.socket) -> None:
 
     The congestion control is set to Reno, because BBR, the default of many hosts, paces its sending
     even within one host. The send buffer is made smaller, so that bytes are read while still in the
-    CPU's cache. The default buffer holds up to 4 MiB, so three senders would overflow the cache.
+    CPU's cache. A default buffer holds up to 4 MiB. When several donors on one host send at once,
+    their default buffers together can overflow the cache.
     """
     if sock.getsockname()[0] != sock.getpeername()[0]:
         return

@@ -98,6 +98,7 @@ def check_travels(state: Mapping[str, object]) -> None:
     tensors = _CheckOnly()
     _packed(dict(state), "", 0, tensors)
     for number, (path, tensor) in enumerate(tensors.items()):
+        # `_locate` raises ConfigError if the tensor's storage has been freed.
         _locate(number, path, local_of(tensor))
 
 

@@ -224,9 +224,9 @@ class Checkpointer(Checkpoints):
         resumed = resuming.resume(
             self._storage,
             self._rank,
-            lambda name, value: self._all_gather(f"{ownership.history} {name}", value),
-            own(),
-            lineage.step if is_expected else None,
+            all_gather=lambda name, value: self._all_gather(f"{ownership.history} {name}", value),
+            script_state=own(),
+            expected_step=lineage.step if is_expected else None,
         )
         if resumed is None:
             # `saved_job` is the job's name in its checkpoints. A job without a checkpoint is named
@@ -305,9 +305,9 @@ class Checkpointer(Checkpoints):
 
     def _all_gather(self, name: str, value: bytes) -> list[bytes]:
         """Wait until all ranks of this group have called this. Return their values, by rank."""
-        ranks = self._engine.live_state.ranks
-        assert ranks is not None
-        return ranks.exchange(f"checkpoints {name}", value)
+        rank_exchange = self._engine.live_state.ranks
+        assert rank_exchange is not None
+        return rank_exchange.exchange(f"checkpoints {name}", value)
 
     def _warn_on_rank_0(self, text: str, *values: object) -> None:
         """Log as a warning, so that the line shows even if the script sets up no logging."""

@@ -175,7 +175,8 @@ class Founding:
         # The history is kept until some group is here that could go on without it.
         if not self._joiners and not stateless and not state.strangers:
             return []
-        # Record that the members' groups hold no state. Skip strangers, since they do hold state.
+        # Record that the members' groups hold no state. Skip a group that also has a stranger: a
+        # process that holds state outside of the quorum.
         for member in state.known_members:
             if member.replica_id not in state.strangers:
                 state.note_gone(member.replica_id)
@@ -275,7 +276,10 @@ class Founding:
         for member_list, links in forms:
             out.append(Send(Switch(first.id, member_list, lineage, source), links))
         why = f"history {state.history}, initial state from {source or 'each member'}"
-        return [*out, of_quorum(EventKind.JOB_FOUNDED, first, None, step=start_step, evidence=why)]
+        return [
+            *out,
+            of_quorum(EventKind.JOB_FOUNDED, first, before=None, step=start_step, evidence=why),
+        ]
 
     def _tell_why_waiting(self, why: str, now: float) -> list[Effect]:
         """Tell the newest joiner why it waits, and tell all joiners at most once a second.
