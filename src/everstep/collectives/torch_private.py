@@ -167,10 +167,11 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     The store is torch's HashStore, which needs neither a socket nor Python. That matters because
     torch's own threads keep using the store, even while the interpreter shuts down.
     """
-    group = _nccl_class()
-    options = group.Options()
+    group_class = _nccl_class()
+    options = group_class.Options()
     options.group_name = _NCCL_GROUP  # type: ignore[assignment]  # a name is text
-    # From torch 2.15 on the constructor would connect, before the members have exchanged the id.
+    # Without `lazy_init`, torch 2.15 and later connect in the constructor. That is too early, since
+    # the members have not exchanged the id yet.
     if hasattr(options, "lazy_init"):
         options.lazy_init = True
     # A blocking communicator would wait within NCCL for every peer, alive or not. With a
@@ -180,7 +181,7 @@ def new_nccl(rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Store]:
     # as failed, but would not abort them.
     options._timeout = timedelta(seconds=2 * timeout_s)
     store = _c10d.HashStore()
-    return cast(TorchNccl, group(store, rank, size, options)), store
+    return cast(TorchNccl, group_class(store, rank, size, options)), store
 
 
 def _nccl_class() -> "type[_c10d.ProcessGroupNCCL]":
@@ -676,10 +677,11 @@ def flat_shards(module: torch.nn.Module) -> list[Tensor]:
 
     Gathered copies are freed first, so the caller may overwrite the shards.
     """
+    free_gathered_copy = True
     for handle in _flat_handles(module):
         # A parameter without `_local_shard` has never been gathered.
         if handle.uses_sharded_strategy and hasattr(handle.flat_param, "_local_shard"):
-            handle.reshard(True)
+            handle.reshard(free_gathered_copy)
     return [flat.data for flat in flat_parameters(module)]
 
 

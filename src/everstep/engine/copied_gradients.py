@@ -53,7 +53,8 @@ class CopiedGradients:
             rows = self._rows_of[bucket] = _Rows(bucket, self._siblings.rank, self._siblings.size)
         rows.fill()
         with self._siblings.collectives() as group:
-            work = group.reduce_scatter(rows.as_real, bucket.what or "more gradients")
+            # `what` labels the reduction. Only the first bucket of a pass has a label of its own.
+            work = group.reduce_scatter(rows.as_real, what=bucket.what or "more gradients")
         self.flush_last_bucket()
         self._scattering = rows, work
 
@@ -105,7 +106,7 @@ class _Rows:
         # A dummy parameter whose gradient is this rank's row. Part 2 reduces it like a real one.
         self._row_parameter = torch.nn.Parameter(self._own_row, requires_grad=False)
         self.own_bucket = Bucket([self._row_parameter], bucket.what)
-        # Every average is known to be dense, so `copy_to_grads` need not read the marks.
+        # Whether every average is known to be dense. If so, `copy_to_grads` skips the marks.
         self._are_all_dense = False
 
     def is_up_to_date(self) -> bool:

@@ -169,6 +169,7 @@ class Evaluation:
             if self._siblings_with_copies is not None:
                 first += stride * self._siblings_with_copies.rank
                 stride *= self._siblings_with_copies.size
+            # `like` makes a copy of the loader that loads only the given batches.
             batches: Iterable[Any] = (
                 itertools.islice(loader, first, None, stride)
                 if indices is None
@@ -176,7 +177,7 @@ class Evaluation:
             )
             return Share(order, *self._sum(batches, measure))
 
-        shares = self._evaluate_and_exchange(evaluate, Share(order), buffers)
+        shares = self._evaluate_and_exchange(evaluate, empty=Share(order), buffers=buffers)
         for number, member in enumerate(self._members[: self._share_count]):
             if number not in shares:
                 _warn_of_missing(member)

@@ -221,7 +221,7 @@ def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str
     )
     deadline = time.monotonic() + FIRST_CONTACT_TIMEOUT_S
     while time.monotonic() < deadline:
-        if (workers_url := url_for_workers(url, hosted, None)) != url:
+        if (workers_url := url_for_workers(url, hosted, local_addr=None)) != url:
             return workers_url
         time.sleep(POLL_S)
     log.warning(

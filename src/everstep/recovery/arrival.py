@@ -100,8 +100,8 @@ class Arrival:
         self._memory: list[memoryview] | None = []
         # While `_memory` is None, a chunk's bytes pass through these buffers in host memory.
         self._staging_buffers: dict[int, list[torch.Tensor]] = {}
-        # The bytes of these chunks are in `_regions` already. If `chunk` makes new buffers for one
-        # of them, it downloads those bytes, since the caller may want to compute their digest.
+        # The bytes of these chunks are in `_regions` already. If `chunk` makes new staging buffers
+        # for such a chunk, it fills them from `_regions`, since the caller may compute a digest.
         self._written_chunks: set[int] = set()
         # For each of the peer's regions, this has our own region with the same layout, or None.
         self._local_regions: list[torch.Tensor | None] = []

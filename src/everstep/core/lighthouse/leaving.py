@@ -7,7 +7,8 @@ The new group may compile for minutes, or hang. It can delay leavers in two ways
 - It is a member already. The leavers leave at a step boundary, and cannot reach the next one until
   the new group has finished its step.
 
-Neither wait lasts longer than the leavers' `drain_grace_s`. This is rule G5 of docs/protocol.md.
+Neither wait lasts longer than the leavers' `drain_grace_s` (rule G5 of docs/protocol.md). The
+exception is a member that is still fetching the state: see `judge_delay_of_leavers`.
 """
 
 import itertools

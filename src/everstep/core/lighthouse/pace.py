@@ -115,16 +115,17 @@ class Pace:
     def _note_step(self, beat: Heartbeat, now: float) -> None:
         if self._first_step <= _NO_STEP:
             self._first_step = beat.step
-        has_not_stepped = self._step == self._first_step
-        # A heartbeat may report a lower step before the job has made its first step. That means the
-        # checkpoint has proved damaged, and the history begins with an older checkpoint.
-        if has_not_stepped and 0 <= beat.step < self._step:
+        is_still_at_start = self._step == self._first_step
+        # A lower step at the start means that the checkpoint has proved damaged, and the history
+        # begins with an older checkpoint. This heartbeat then counts as the first one.
+        if is_still_at_start and 0 <= beat.step < self._step:
             self._step = _NO_STEP
             self._first_step = beat.step
             self._recent.clear()
             self._points.clear()
         if beat.step > self._step:
-            # The time until the first step includes the job's start, so it is not recorded.
+            # If `_first_step` is 100, the time until step 101 includes the job's start. So the
+            # durations are recorded only from step 101 on.
             if self._step > self._first_step:
                 self._durations.append((now - self._stepped_at) / (beat.step - self._step))
             self._step = beat.step
@@ -187,6 +188,7 @@ class Pace:
             recent = [sample for sample in self._recent if now - sample.at <= RECENT_S]
             current = _rate(recent[0], recent[-1]) if len(recent) > 1 else None
             usual = _usual_rate(graph)
+        # Count the points that have as many groups as the members have ever seen in a step.
         points_with_all_groups = sum(
             rate > 0 and point.groups >= self._full_pace.groups for point, rate in graph
         )
@@ -218,17 +220,17 @@ class Pace:
 
 
 def _usual_rate(graph: list[tuple[_Point, float]]) -> float | None:
-    """Return the median steps per second, over the times when the job stepped with all its groups.
+    """Return the median steps per second, over the graph's points with the most groups.
 
     Otherwise a job that lacked groups for most of its time would seem to go at its usual pace.
     """
     stepping = [(point.groups, rate) for point, rate in graph if rate > 0]
     if len(stepping) < POINTS_MIN:
         return None
-    # "All groups" is the largest number of groups that at least POINTS_MIN points have reached. If
-    # the points have 2, 4, 4, 4 and 5 groups, it is 4.
-    all_groups = sorted(groups for groups, _ in stepping)[-POINTS_MIN]
-    return statistics.median_high(rate for groups, rate in stepping if groups >= all_groups)
+    # This is the largest number of groups that at least POINTS_MIN points have reached. If the
+    # points have 2, 4, 4, 4 and 5 groups, it is 4.
+    enough_groups = sorted(groups for groups, _ in stepping)[-POINTS_MIN]
+    return statistics.median_high(rate for groups, rate in stepping if groups >= enough_groups)
 
 
 def _rounded(steps_per_s: float | None) -> float | None:
