@@ -203,6 +203,7 @@ class Admission:
 
     def _admit(self, link: int, hello: Hello, now: float) -> list[Effect]:
         """Welcome the process, give it its place, and suspect older incarnations of its group."""
+        # An agent's report that one of the group's workers has ended may arrive before this Hello.
         if ended := self._workers.why_ended(hello.workers):
             return [Close(link, f"the process has ended: {ended}")]
         # A Grant may have left this process out, and ordered its agent to kill it. That order is

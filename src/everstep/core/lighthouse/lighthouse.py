@@ -187,7 +187,7 @@ class LighthouseMachine:
         if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
             self._advice_withheld_until = None
             # If a round is open, `try_grant` tells the members again why it waits, now with advice.
-            if self._is_advice_withheld:
+            if self._last_reason_lacks_advice:
                 out += self._reconfigurer.try_grant(now)
         propose_at = self._reconfigurer.next_deadline()
         is_proposal_due = propose_at is not None and now >= propose_at
@@ -217,7 +217,8 @@ class LighthouseMachine:
         return self._reconfigurer.suspect(member, cause, suspicion.detail, now)
 
     @property
-    def _is_advice_withheld(self) -> bool:
+    def _last_reason_lacks_advice(self) -> bool:
+        """Whether the last reason given for the job's wait is way_out.JUST_BEGUN."""
         round_ = self._state.round
         why_waiting = round_.why_undecided if round_ is not None else self._founding.why_waiting
         return why_waiting == way_out.JUST_BEGUN
@@ -228,7 +229,7 @@ class LighthouseMachine:
             self._detector.next_deadline(),
             self._founding.next_deadline(),
             self._ends_at,
-            self._advice_withheld_until if self._is_advice_withheld else None,
+            self._advice_withheld_until if self._last_reason_lacks_advice else None,
             self._reconfigurer.next_deadline(),
             self._state.paths.next_deadline(),
             round_.deadline if round_ is not None else self._progress.next_deadline(),

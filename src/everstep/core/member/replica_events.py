@@ -143,7 +143,7 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     # was reduced. It goes into the lineage.
     samples: bytes = b""
     # A digest of only how much data each member has drawn. The ranks of a group may differ in
-    # `samples`. But if they differ in this, the group votes no.
+    # `samples`. But if they differ in `shares`, the group votes no.
     shares: bytes = b""
     # A digest (62 bits at most) of a part of this rank's weights, or None to skip the comparison.
     weights: int | None = None

@@ -237,6 +237,7 @@ def empty_state(
         return tensors[node.path]
 
     def make_sharded(node: ShardedNode, local: object) -> object:
+        # `make_tensor` has just made `local`, and put it into `tensors`. It is replaced there.
         name = manifest.tensors[node.part].path
         # Shard the tensor as the script shards its counterpart now, which may differ from how it
         # was saved. A tensor without a counterpart is sharded as it was saved.
