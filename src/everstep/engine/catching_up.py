@@ -238,8 +238,9 @@ class CatchUp:
         sweep = progress.sweep
         if pieces.fetched:
             # If a weight's chunk has arrived without its optimizer state, or the other way round,
-            # the next update may make the fetched chunk differ again. So that chunk does not count
-            # as done, unless this step has fetched only chunks of that kind.
+            # the next update may make the fetched chunk differ again. Such a chunk does not count
+            # as done. But if all of this step's chunks have arrived like that, they do count, or
+            # the sweep might never advance.
             sweep.fetched.update(map(pieces.name_of, pieces.fetched_that_count_as_done()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1

@@ -112,6 +112,7 @@ class Holdings:
         differently.
         """
         self._is_placed_by_launcher = is_placed_by_launcher
+        # Copies compares weights within the group, so it gets a second Comparison for itself.
         self._copies = None if siblings is None else Copies(siblings, self._comparison.another())
         # `siblings.gather` goes through a store, which serves MEMBERS_MAX ranks at most.
         self._must_compare_unclear = siblings is not None and siblings.size <= MEMBERS_MAX

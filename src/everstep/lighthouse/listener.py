@@ -50,7 +50,8 @@ _http_log = logging.getLogger("everstep.http")
 class Connection(web.RequestHandler):
     """One HTTP connection, which is cut if it sends too much or begins no request in time.
 
-    `request_s` is the keepalive timeout (see KEEPALIVE_TIMEOUT_S).
+    The client has `2 * request_s` seconds to send each request. If it stays idle after a response,
+    aiohttp closes the connection sooner, after `request_s` seconds (its keepalive timeout).
     """
 
     __slots__ = ("_bytes_left", "_request_s", "_timer", "is_refused", "is_relayed", "lost")

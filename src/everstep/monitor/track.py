@@ -18,9 +18,12 @@ WINDOW_NS = 60_000_000_000
 NO_THRESHOLD = -1
 
 # A callback that writes three values into the memory shared with the agent: the count, the longest
-# interval, and whether this process has finished its warm-up. During the warm-up, the count and the
-# longest interval can only come from an earlier process (see `Track.seed`).
+# interval, and whether to mark this process's warm-up as finished. Once set, the mark stays. During
+# the warm-up, the count and the longest interval can only come from an earlier process (see
+# `Track.seed`).
 Publish = Callable[[int, int, bool], None]
+_SET_WARM_MARK = True
+_LEAVE_WARM_MARK_UNCHANGED = False
 
 
 class Track:
@@ -64,7 +67,7 @@ class Track:
             self._peak_ns = duration_ns
             self._peak_at = now
             self._longest_ns = duration_ns
-        self._publish(self._count, self._longest_ns, True)
+        self._publish(self._count, self._longest_ns, _SET_WARM_MARK)
         # The agent sets a timeout as soon as the count reaches INTERVALS_MIN. Until then the count
         # must not lag behind, so every interval must be noted.
         threshold_ns = self._longest_ns if self._count >= INTERVALS_MIN else NO_THRESHOLD
@@ -77,7 +80,7 @@ class Track:
         self._longest_ns = max(self._longest_ns, round(observed.longest_s * 1e9))
         self._peak_ns = self._longest_ns
         self._peak_at = 0
-        self._publish(self._count, self._longest_ns, False)
+        self._publish(self._count, self._longest_ns, _LEAVE_WARM_MARK_UNCHANGED)
 
     @property
     def observed(self) -> Observed:

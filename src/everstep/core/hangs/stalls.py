@@ -180,7 +180,10 @@ class StallJudge:
         )
 
     def is_overdue_even_if_busy(self, stall: Stall) -> bool:
-        """Return whether this stall is overdue however busy the ranks are, on any node."""
+        """Return whether this stall is overdue by its length alone.
+
+        If so, the agent need not know whether the ranks on other nodes are busy.
+        """
         return stall.for_s >= (self._policy.timeout_s or max(OVERDUE_BUSY_S, self.limit_s))
 
     def _is_overdue(self, for_s: float) -> bool:
