@@ -331,7 +331,7 @@ class NcclWork:
         raise AssertionError("the pauses have no end")
 
     def is_completed(self) -> bool:
-        """Return whether the GPU has finished, and it is known whether the result is valid.
+        """Return True once the GPU has finished and the result is known to be valid or invalid.
 
         This also aborts the group if NCCL has met an error (see ERROR_AFTER_S).
         """

@@ -63,10 +63,11 @@ class SourceHeaders:
         self._rows: torch.Tensor
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
+        # Each row of `_rows` holds one source's whole header, flattened.
         shape = len(self.headers), len(quorum.members) * ROW_NUMBERS
         self._rows = torch.empty(shape, dtype=torch.int64, device="cpu")
-        for header, room in zip(self.headers.values(), self._rows, strict=True):
-            header.write(room, quorum, group.rank)
+        for header, flat_header in zip(self.headers.values(), self._rows, strict=True):
+            header.write(flat_header, quorum, group.rank)
         return group.allreduce(self._rows, ReduceOp.SUM, f"the samples of {list(self.headers)}")
 
     def result(self) -> torch.Tensor:
@@ -77,8 +78,8 @@ class SourceHeaders:
         return self._rows
 
     def hand_over(self) -> None:
-        for header, room in zip(self.headers.values(), self._rows, strict=True):
-            header.read(room)
+        for header, flat_header in zip(self.headers.values(), self._rows, strict=True):
+            header.read(flat_header)
 
     def release(self) -> None:
         pass

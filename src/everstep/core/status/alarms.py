@@ -232,9 +232,9 @@ class Alarms:
         when = f"in the last {exact_span(min(wall_s, HOUR_S))}"
         if first.training_s is not None and last.training_s is not None:
             goodput = max(0.0, last.training_s - first.training_s) / wall_s
-            # With 3 of 4 groups, a second should count as 0.75 s of training. But `training_s` is
-            # weighted like that only if the groups were told that there are to be 4. So cap the
-            # goodput at the mean share of the groups that trained.
+            # While 3 of 4 groups train, the goodput should be at most 0.75. If the workers know the
+            # number of groups (NUM_REPLICA_GROUPS), `training_s` already counts each such second as
+            # 0.75 s. If they do not, it counts the full second. A cap is right in both cases.
             goodput = min(goodput, statistics.fmean(sample.group_share for sample in self._samples))
             if goodput < ask.goodput_min:
                 return f"the goodput was {100 * goodput:.0f} % {when}"
