@@ -155,9 +155,10 @@ class Entrances:
 
         The result is None if the next entrance cannot be predicted.
 
-        It is also None if every step has an entrance, since the loop may still have several steps.
-        A GAN may draw one batch for its critic's step, and another for its generator's step. Both
-        draws count as entrances, though only the first is at the top of the loop.
+        It is also None if every step has an entrance, since some of those entrances may lie in the
+        middle of the loop's body. A GAN may draw one batch for its critic's step, and another for
+        its generator's step. Both draws count as entrances, though only the first is at the top of
+        the loop.
         """
         steps = self._steps_to_entrance
         if steps is None or self._iteration_lengths[0] == 1:

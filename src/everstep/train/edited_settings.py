@@ -87,13 +87,13 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
     for number, group in enumerate(optimizer.param_groups):
         # Leave out the parameters, and the values that a scheduler changes. Schedulers add the key
         # "initial_lr" to the group, and those that cycle the momentum also add "max_momentum".
-        scheduled = {"params", "param_names"}
+        left_out = {"params", "param_names"}
         if "initial_lr" in group:
-            scheduled.add("lr")
+            left_out.add("lr")
         if "max_momentum" in group:
-            scheduled |= {"momentum", "betas"}
+            left_out |= {"momentum", "betas"}
         prefix = f"param_groups[{number}]." if number else ""
-        for name in sorted(group.keys() - scheduled):
+        for name in sorted(group.keys() - left_out):
             settings.update(_flatten(f"{prefix}{name}", group[name]))
     for name, scheduler in schedulers.items():
         # The schedulers have numbered names, such as "StepLR 0" and "StepLR 1". The log omits " 0".

@@ -96,10 +96,12 @@ class WorkerBook:
         self._ended: dict[str, str] = BoundedDict(KEPT_MAX)
         # For each worker that must be killed, the history that went on without it.
         self._to_kill: dict[str, str] = BoundedDict(KEPT_MAX)
+
         # The fields from here to `_late_restart_deadline` serve `is_too_late`. A *run* is one
         # launch of the job, with all restarts of its groups.
+
         # The groups that finished the job, and the links of the agents that were connected then.
-        # The *finished run* is over when the last of those agents has gone.
+        # Their run outlasts the job's end: it is over only when the last of those agents has gone.
         self._finishers: frozenset[str] = frozenset()
         self._agents_at_finish: frozenset[int] = frozenset()
         # The links of agents that connected after the job's end, but before that run was over.
@@ -110,6 +112,7 @@ class WorkerBook:
         # it becomes the nonce (the id) of the first process that connects.
         self._absent_at_finish: dict[str, str] = {}
         self._late_restart_deadline = 0.0
+
         # After a failover: the members with a worker that no agent has reported yet (successor.py).
         self.without_agent: set[MemberId] = set()
 
@@ -405,8 +408,8 @@ class Agents:
         self._detector.heard(peer.member, now)
         beat = peer.heartbeat
         silent_s = now - peer.heard_at
-        # If the member last ran its script, assume that it still does. Otherwise assume that it
-        # has been computing since it was last heard.
+        # If the member was computing or evaluating, assume that this activity goes on. Otherwise
+        # assume that the member began to compute when it was last heard.
         if beat.activity in SCRIPT_ACTIVITIES:
             assumed = msgspec.structs.replace(beat, activity_s=beat.activity_s + silent_s)
         else:

@@ -213,8 +213,8 @@ class JobConfig:
     stuck_timeout_s: float | None = None
     stuck_floor_s: float = 10.0
     stuck_initial_s: float = 300.0
-    # The minimum interval between two proposals is this times the number of members. Groups that
-    # arrive in that interval share the next proposal.
+    # Two proposals are at least `proposal_pause_s * number of members` apart. Groups that arrive in
+    # between share the next proposal.
     proposal_pause_s: float = 1e-4
     # How long a member that cannot reach another is kept out the first time (broken_paths.py).
     path_pause_s: float = 10.0
@@ -309,8 +309,8 @@ class JobState:
         self.began_at = 0.0
         self.missed: dict[str, Missed] = {}
         # Some group may hold state, but its name is unknown. This also prevents a new history.
-        # The record's `forgotten` has the names in `missed`. An empty tuple there stands for this
-        # flag, and None means that no group is missed.
+        # `record.forgotten` stores the names in `missed`. Without any names, it is () if this flag
+        # is set, and None otherwise.
         self.are_holders_unknown = is_doubtful or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
         self.gone: dict[str, None] = BoundedDict(GONE_KEPT_MAX)

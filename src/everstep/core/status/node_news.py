@@ -18,7 +18,7 @@ class Launched(msgspec.Struct, frozen=True, kw_only=True):
     # This is the script with its arguments, as a shell reads them.
     script: str
     # The shell command that starts the group again. If it has two parts, options such as
-    # `--lighthouse` can be inserted between them (advice.py).
+    # `--lighthouse` can be inserted between them (core/status/advice.py).
     command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=2)]
     # The agent began at this Unix time.
     started_at: Seconds = 0.0
