@@ -362,7 +362,10 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         self.is_first = is_first
 
     def _write_if_first(self, step: int, last_step: bool = False) -> bool:
-        """Let the first group write a checkpoint if one is due. Return whether this group wrote."""
+        """Let the first group write a checkpoint if one is due. Return whether this group wrote.
+
+        `end` calls this after the Manager has stopped running, and checks `is_first` itself.
+        """
         if self._manager.is_running and not self.is_first:
             return False
         section: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
@@ -419,11 +422,11 @@ class _ShardedData(ShardedLoader[int]):
     ) -> None:
         groups = engine_of(manager).announced_groups
 
-        def open_part(group: int) -> Any:
+        def open_part(shard: int) -> Any:
             return _without_pickle(
                 config.build(
                     dp_world_size=groups * dp_world_size,
-                    dp_rank=group * dp_world_size + dp_rank,
+                    dp_rank=shard * dp_world_size + dp_rank,
                     **more | {"snapshot_every_n_steps": self.STATE_EVERY},
                 )
             )

@@ -48,6 +48,7 @@ def group_ids(
         started_nodes_fill_one_group = is_size_fixed and node.nodes_started == nodes_max
         runs_all_groups = (options.num_replica_groups or count) <= count
         if started_nodes_fill_one_group and _expects_other_groups(options, count):
+            # The id is missing only if SLURM_JOB_ID is unset while Slurm's other variables are set.
             name = f"job-{node.slurm_job_id}" if node.slurm_job_id else hostname
         elif started_nodes_fit_one_group and runs_all_groups:
             pass  # the groups are numbered from 0, whatever this node's number is

@@ -237,7 +237,9 @@ class Notifier:
         deadline = time.monotonic() + JOB_END_TIMEOUT_S
         is_answered = self._poll(is_last=False)
         while (
-            is_answered and self._last_answer is not None and _is_ending(self._last_answer.summary)
+            is_answered
+            and self._last_answer is not None
+            and _is_job_ending(self._last_answer.summary)
         ):
             if time.monotonic() >= deadline:
                 break
@@ -257,7 +259,7 @@ class Notifier:
         self._send(alarm, self._compose_body(self._why_ended, self._last_error))
 
 
-def _is_ending(summary: dict[str, Any]) -> bool:
+def _is_job_ending(summary: dict[str, Any]) -> bool:
     """Return whether no group trains any more, while some agents have not ended yet."""
     # "ending" says how the job has ended. It is None while an agent is still connected.
     return summary["ending"] is None and summary["state"] in ("finished", "not training")

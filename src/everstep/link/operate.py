@@ -214,8 +214,8 @@ def _request_in_turn(
                 text = response.read().decode(errors="replace").strip()
                 if response.getheader(NOBODY_LEADS) is None:
                     break
-                # An agent has answered that it knows no lighthouse. It may only be cut off from the
-                # job's other nodes, so try the next address.
+                # An agent has answered that it knows no lighthouse. Perhaps that agent is just cut
+                # off from the job's other nodes, so try the next address.
                 reasons.append(text)
             finally:
                 connection.close()

@@ -23,8 +23,9 @@ import signal
 from everstep.net.memory_file import memory_file
 from everstep.settings.worker_environment import monitor_paths
 
-# The agent requests a stack dump with this signal. It is a real-time signal, since scripts and
-# schedulers do not use those. glibc reserves the first two real-time signals.
+# Before the agent ends a hung worker, it requests a stack dump with this signal. It is a real-time
+# signal, since scripts and schedulers do not use those. glibc reserves the first two real-time
+# signals.
 STACKS_SIGNAL = signal.SIGRTMIN + 6
 # The page is a file in memory, and the stacks begin at this byte of it. This is a multiple of the
 # size of a virtual-memory page, on every kernel.
@@ -56,9 +57,12 @@ W_SAFETY_FACTOR = 13
 W_ABORT_TIMEOUT_MS = 14
 # The agent sets this word to ask the worker to abort that call. The worker clears it afterwards.
 W_ABORT_REQUESTED = 15
-# The next six words belong to step_hook.py, which counts a script's optimizer steps and dumps its
-# stacks. The agent requests those dumps through a pipe, and W_STEP_PIPE is that pipe's descriptor
-# in the agent's process. It is 0 if the agent does not want steps to be counted.
+# The next six words belong to step_hook.py, which counts a script's optimizer steps. When the steps
+# stall, the agent wants the stacks of a worker that may still be healthy. STACKS_SIGNAL could crash
+# that worker. So the agent asks a thread of the worker through a pipe, and sends the signal only if
+# the thread does not answer.
+#
+# The pipe's descriptor in the agent's process, or 0 if the agent does not want steps to be counted.
 W_STEP_PIPE = 58
 # The pid of the process that counts the steps, and the id of its thread that dumps the stacks.
 W_STEP_PID = 59

@@ -93,8 +93,8 @@ class DistributedDataParallel(torch.nn.Module):
             self._save_state = flat.state_dict
             self._load_state = flat.load_state_dict
         engine.register(name, self._save_state, self._load)
-        # Joiners take over two more things: "NAME.buffers" has the buffers, and "NAME.trained" says
-        # which parameters require a gradient.
+        # Joiners get two more things. "NAME.buffers" has each buffer's dtype and shape, against
+        # which a joiner checks its own. "NAME.trained" says which parameters require a gradient.
         for suffix, part in (("buffers", self._reducer.buffers.all), ("trained", self._reducer)):
             engine.register(f"{name}.{suffix}", part.state_dict, part.load_state_dict)
         engine.modules.add(name, self._reducer)
