@@ -167,7 +167,7 @@ class Access:
             if time.monotonic() >= deadline:
                 raise _unreachable(settings, why)
             if time.monotonic() >= warn_at:
-                # Warn only once. The loop ends at `deadline`, so this next warning never comes.
+                # Warn only once: at `deadline` the loop raises instead of warning again.
                 warn_at = deadline
                 _warn_of_waiting(settings, why, deadline)
             time.sleep(RESOLVE_RETRY_S)

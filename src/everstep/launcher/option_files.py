@@ -56,7 +56,7 @@ def config_file(path: str) -> dict[str, Written]:
     section = _find_section({key: table[key] for key in table if key not in options})
     known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
     in_section = {} if section is None else _section_values(section, where)
-    return in_section | _table_values(options, where, "", known - {"config"})
+    return in_section | _table_values(options, where, prefix="", known=known - {"config"})
 
 
 def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
@@ -143,7 +143,7 @@ def _one_value(name: str, value: object, where: str) -> Written | None:
     if isinstance(value, list) and kind.read_list is not None and _are_texts(value):
         return tuple(map(str, value))
     if isinstance(value, dict) and kind.read_table is not None and _are_texts(value.values()):
-        return _entries_as_text(value, kind is option_kinds.SECTIONS, where)
+        return _entries_as_text(value, has_limits=kind is option_kinds.SECTIONS, where=where)
     if name in BY_NAME and not BY_NAME[name].has_effect:
         # This option is accepted but ignored, so a placeholder can stand for its value.
         return "(a list or table)"

@@ -204,8 +204,10 @@ class RendezvousServer:
 
         The first message on a link must be NodeHello, which names the group and so the rendezvous.
         Most messages go to that rendezvous. But an agent uses the same link for three other things:
-        logs go to the waiting `logs` call, news for the status go to the job's Orders, and reports
-        on workers (FromAgent) go to the job's state machine.
+
+        - Logs go to the waiting `logs` call.
+        - News in a heartbeat goes to orders.py, which records it for the status and acts on hangs.
+        - Reports on workers (FromAgent) go to the job's state machine.
         """
         rendezvous = self._rendezvous_of.get(link)
         if rendezvous is None:

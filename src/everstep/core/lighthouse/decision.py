@@ -150,7 +150,7 @@ def resolve(reports: Sequence[Report]) -> Resolution:
 
 
 def contradicting(reports: Sequence[Report]) -> list[Report]:
-    """Return the reports that contradict the one with which the most reports agree.
+    """Find the report with which the most reports agree. Return the reports that contradict it.
 
     Usually there are none. A member that sends such a report is faulty.
     """
@@ -159,6 +159,7 @@ def contradicting(reports: Sequence[Report]) -> list[Report]:
     # Equal reports need to be tried only once, and the first of them is kept. In a dict the value
     # that is written last wins, which is why the reports are read backwards.
     distinct = {(r.lineage, r.attempt, r.phase, r.tag): r for r in reversed(reports)}
+    # The dict is in backward order, so it is reversed before the list is cut to CANDIDATES_MAX.
     candidates = list(reversed(distinct.values()))[:CANDIDATES_MAX]
     # The candidate that fits the most reports is believed, together with those reports.
     believed: list[Report] = []

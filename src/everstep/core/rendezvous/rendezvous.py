@@ -277,6 +277,7 @@ class RendezvousMachine:
         node.heard_at = now
         match message:
             case JoinRound(last_round, restarts):
+                # ROUNDS_MAX only guards against an absurd count from a faulty node.
                 node.restarts = max(node.restarts, min(restarts, ROUNDS_MAX))
                 if why := self._exclusions.why_excluded(node.spec.machine_name):
                     refusal = _refusal(link, NodeRefusal.EXCLUDED, why)
