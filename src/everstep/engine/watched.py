@@ -201,11 +201,11 @@ class Layout:
 
         `begin` and `end` are byte offsets within the parameter.
         """
-        begin = part * self._total_bytes // self.parts
-        end = (part + 1) * self._total_bytes // self.parts
+        part_begin = part * self._total_bytes // self.parts
+        part_end = (part + 1) * self._total_bytes // self.parts
         for index, offset in enumerate(self._offsets[:-1]):
-            low = max(begin, offset)
-            high = min(end, self._offsets[index + 1])
+            low = max(part_begin, offset)
+            high = min(part_end, self._offsets[index + 1])
             if low < high:
                 yield index, low - offset, high - offset
 

@@ -257,8 +257,9 @@ def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
     - Up to torch 2.14, an error in any NCCL group, including Everstep's, triggers the monitor of
       that first group. If that monitor is on, it ends the process.
 
-    TORCH_NCCL_ASYNC_ERROR_HANDLING is not set here, so an error in the script's own process group
-    may still end the process, as under torchrun.
+    TORCH_NCCL_ASYNC_ERROR_HANDLING is left out here, because torch reads it again for each process
+    group. `manager_settings` sets it in time for Everstep's groups. An error in a group that the
+    script has made earlier may still end the process, as under torchrun.
     """
     needed = dict(NCCL_VARIABLES)
     del needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"]
@@ -300,10 +301,10 @@ def manager_settings(
             f"TORCHFT_LIGHTHOUSE={env['TORCHFT_LIGHTHOUSE']} is the address of torchft's "
             "lighthouse: start `everstep lighthouse`, and set EVERSTEP_LIGHTHOUSE"
         )
-    group = (
+    group_name = (
         str(replica_group_id) if replica_group_id is not None else name_in(env, "REPLICA_GROUP_ID")
     )
-    if address is not None and not group:
+    if address is not None and not group_name:
         raise ConfigError(
             "this replica group has no name: set REPLICA_GROUP_ID (0, 1, 2, …), or pass "
             "replica_group_id"
@@ -320,7 +321,7 @@ def manager_settings(
         token=job_token(token, token_file, env),
         token_file=token_path(token_file, env) if token is None else None,
         tls_ca=path_of(ca_path) if ca_path else None,
-        replica_group_id=group or "0",
+        replica_group_id=group_name or "0",
         replica_groups=replica_groups,
         nccl_environment=nccl_environment,
         proactive_recovery=proactive_recovery,

@@ -41,14 +41,14 @@ class RngState:
         state = formats.RNG.read(state)
         # The owner is the "GROUP/RANK" that saved a state. A rank restores its own state exactly.
         # From another rank's state it derives a new seed. Without a manager there is no owner.
-        owner = self._owner
-        if owner is None or state["owner"] in (None, owner):
+        this_rank = self._owner
+        if this_rank is None or state["owner"] in (None, this_rank):
             # A restarted process may not have used its GPU yet, but needs that state all the same.
             for generator in _generators(with_unused_gpu="cuda" in state):
                 if generator.name in state:
                     generator.set_state(state[generator.name])
             return
-        seed_source = repr((owner, state["python"], state["torch"].tolist()))
+        seed_source = repr((this_rank, state["python"], state["torch"].tolist()))
         seed = xxhash.xxh3_64_intdigest(seed_source.encode())
         for generator in _generators():
             # NumPy accepts only seeds of 32 bits.

@@ -146,8 +146,8 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
 
 def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
-    # For the quorum's own state, `groups` leaves out each name that a stranger has too, since
-    # `everstep keep` would pick the stranger. If no name is left, no command is offered.
+    # `groups` is empty if this is the quorum's state, and each of its holders shares its name with
+    # a stranger. No command is offered then, since `everstep keep NAME` would pick the stranger.
     if not rival.groups:
         return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"

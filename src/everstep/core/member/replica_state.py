@@ -449,8 +449,8 @@ class ReplicaState:
         if self.is_in_doubt:
             return Wait("a collective failed; the lighthouse decides")
         if not self.is_settled:
-            # Build ends with the barrier, which yields the plan and settles a member that has a
-            # lineage. A member without one must then Recover before it is settled.
+            # Build ends with the barrier, which yields the plan. Only a member without a lineage
+            # must then Recover before it is settled.
             if self.plan is None or self.lineage is not None:
                 return Build(self.quorum, self._claim())
             rank = self.quorum.rank_of(self.member)
