@@ -56,8 +56,9 @@ WAIT_SLICE = timedelta(milliseconds=20)
 GIVE_UP_AFTER_S = 0.05
 # How long `take_down` waits for the group's operations. Training goes on meanwhile.
 TAKE_DOWN_TIMEOUT_S = 1.0
-# How long a severed connection stays open. Peers keep sending until they learn of the abort. A
-# closed connection would answer them with a reset, which can leave their send stuck.
+# Severing shuts down only the receiving side of a socket. The connection is kept open for this long
+# afterwards, because peers keep sending until they learn of the abort. A closed connection would
+# answer them with a reset, which can leave their send stuck.
 LINGER_S = 0.1
 # The next two say how long `check_connections` tolerates a dead connection before it aborts.
 #
@@ -175,6 +176,7 @@ def _error_of(work: torch_private.TorchWork, timeout: timedelta) -> str | None:
 
 # The groups that were taken down with stuck operations, each with those operations. Freeing a group
 # joins its threads, and would block until the operations time out. So it is *parked* here instead.
+# A parked group is also leaked (`leak_group`), so that not even the interpreter's exit frees it.
 _parked: list[tuple[torch_private.TorchGloo, list[torch_private.TorchWork]]] = []
 
 
@@ -296,7 +298,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
     def cut(self, *, is_idle: bool = False) -> None:
         """Sever the sockets of a condemned group.
 
-        A group that is being built opens more sockets, so repeat this until `build_ended` is set.
+        A group that is being built opens more sockets, so the caller must call `cut` again until
+        `build_ended` is set.
 
         The severed connections stay open for LINGER_S, so that the peers learn of the abort before
         their sends fail. `is_idle` says that no operation is pending, and skips that delay.

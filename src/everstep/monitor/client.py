@@ -11,7 +11,8 @@ This client differs from NVIDIA's on purpose:
 - It works without an agent, and warns of that once. The agent never makes it block or raise.
 - The limit of every open section applies, not only that of the section opened last.
 - Limits are learned even if the script never asks to calculate them.
-- Calculating limits is not a collective. The agent compares the results of its node's ranks.
+- Calculating limits is not a collective. The agent takes the longest limit that any rank of its
+  node has calculated.
 """
 
 import dataclasses
