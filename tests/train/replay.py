@@ -127,6 +127,9 @@ class Conductor(Engine):
     def start_step(self) -> None:
         pass
 
+    def begin_step_for_forward(self) -> None:
+        pass
+
     def note_forward(self) -> None:
         pass
 
