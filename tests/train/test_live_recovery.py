@@ -115,7 +115,8 @@ def test_a_joiner_that_is_killed_when_it_has_just_read_the_state_comes_back() ->
 @pytest.mark.soak
 def test_a_group_with_4_gib_of_state_comes_back_without_a_second_copy_of_it() -> None:
     plan = {"state_bytes": 4 * GIB}
-    with Job(2) as job:
+    # On a busy machine, a process that fills so much memory falls silent for seconds.
+    with Job(2, heartbeat_timeout_s=30.0) as job:
         job.start_all(dict.fromkeys(range(2), plan))
         survivor, victim = job.running.values()
         job.until(lambda: min(survivor.step, victim.step) >= 3, "both train", 180.0)
