@@ -347,6 +347,12 @@ def test_alone_it_trains_as_torchtitan_does(spawn: Spawner, tmp_path: Path) -> N
     assert "--config tiny lacks the module" in stderr_of(refused)
 
 
+def test_it_writes_torchtitans_seed_checkpoint(spawn: Spawner, tmp_path: Path) -> None:
+    writes = start_alone(spawn, tmp_path, "0", *OURS, "--checkpoint.create-seed-checkpoint")
+    assert writes.wait(DEADLINE_S) == 0, writes.output()
+    assert (tmp_path / "checkpoint/step-0/.metadata").exists()
+
+
 def test_with_diloco_groups_agree_after_each_average_and_learn_through_a_kill(
     spawn: Spawner, tmp_path: Path
 ) -> None:

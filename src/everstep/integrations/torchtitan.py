@@ -361,7 +361,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         self._committed_step = step * self._steps_per_commit
         self.is_first = is_first
 
-    def _write_if_first(self, step: int, last_step: bool = False) -> bool:
+    def _write_if_first(self, curr_step: int, last_step: bool = False) -> bool:
         """Let the first group write a checkpoint if one is due. Return whether this group wrote.
 
         `end` calls this after the Manager has stopped running, and checks `is_first` itself.
@@ -372,9 +372,9 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         if self._manager.is_running:
             section = self._manager.section("checkpoint")
         with section:
-            has_written = bool(self._original_save(step, last_step))
+            has_written = bool(self._original_save(curr_step, last_step))
         if has_written:
-            self._saved_step = step
+            self._saved_step = curr_step
         return has_written
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
