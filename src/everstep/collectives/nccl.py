@@ -339,9 +339,9 @@ class NcclWork:
         work = self._work
         if work is None:
             return True
-        # Another thread may be aborting the group, so `abort_done` must be read before `_is_valid`.
-        # If the abort is over already, `_is_valid` can no longer change.
-        was_aborted = group.abort_done.is_set()
+        # Another thread's `_abort` may still set `_is_valid`, and then sets `abort_done`. If we
+        # read `_is_valid` first, both could be set in between, and a good result would be lost.
+        abort_was_over = group.abort_done.is_set()
         if self._has_ended_on_gpu():
             # A group is condemned before it is aborted. If it is still not condemned now, after the
             # GPU has finished, then no abort can have spoiled the result.
@@ -349,7 +349,7 @@ class NcclWork:
                 self._is_valid = True
             # In a condemned group, the operation may still have ended before NCCL's abort began.
             # `_abort` then marks it valid. So until the abort is over, the outcome is unknown.
-            if self._is_valid or was_aborted:
+            if self._is_valid or abort_was_over:
                 self._work = None
                 group.forget(self)
                 return True

@@ -103,8 +103,8 @@ class Reducer:
         # True under accelerate, where the script never sees the wrapper. A call of the module then
         # counts as a call of the wrapper.
         self.is_wrapper_hidden = False
-        # train/ddp.py cannot load the job's state if this module has a `state_dict` key that the
-        # state lacks. It then lists here all keys that only one of the two has.
+        # The `state_dict` keys that only this module or only the job's state has. train/ddp.py
+        # fills this list when a load fails because the state lacks a key.
         self.differing: list[str] = []
         # This keeps the values that a joiner has received for buffers and submodules which its
         # script has not created yet.

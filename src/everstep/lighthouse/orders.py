@@ -197,10 +197,9 @@ class Orders:
         script never notices that the job is over, and its agent would wait for it forever.
         """
         self._cancel_timers()
-        # A hanging group must not hold up a stop or a drain for longer than `grace_s`. Suppose
-        # `grace_s` is 20 s. Before they leave, the last members wait up to 16 s (PATIENT_SHARE) to
-        # hand their state to the new group. So 4 s may remain, and the timer fires after half of
-        # that time.
+        # A hanging group must not hold up a stop or a drain for longer than `grace_s`. By now
+        # the last members may have used up PATIENT_SHARE of that time, in which they waited to hand
+        # their state over. The timer fires well within the rest.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             grace_left_s / 2, self._end_outsiders, get_status
@@ -224,9 +223,9 @@ def _display_name(name: str) -> str:
 def _outsider_grace_s(status: Status, grace_s: float) -> float | None:
     """Return the time from SIGTERM to SIGKILL for a group outside of the quorum.
 
-    While there is a quorum, its members have the job's state, so a short time is enough. Without a
-    quorum, as after a restart of the lighthouse, this group may have state to save. The result is
-    then None, which lets the agent use its own timeout.
+    While there is a quorum, its members have the job's state, so this group may be killed within
+    `grace_s`. Without a quorum, as after a restart of the lighthouse, this group may have state to
+    save. The result is then None, which lets the agent use its own timeout.
     """
     return PATIENT_SHARE * grace_s if status["quorum_members"] else None
 

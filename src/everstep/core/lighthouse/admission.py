@@ -242,7 +242,7 @@ class Admission:
             current = self._state.current
             is_current = current is not None and quorum_id == current.id
             if is_current or quorum_id in self._state.proposals:
-                # The process has this quorum's member list, so it need not be sent.
+                # The process has this quorum's member list. `known_lists` is used as a set.
                 peer.known_lists[quorum_id] = None
             out += self._hello_with_state(peer, now)
         else:
@@ -330,16 +330,16 @@ class Admission:
             if state.round is not None:
                 return list(self._reconfigurer.notice_again(member))
             if state.is_founding:
-                # In a history's first quorum, the members copy one member's initial state. That
-                # member counts as holding state only once it has its Switch. If it has missed the
-                # Switch, nobody holds the state. The answers to a round show whether anybody does.
+                # In a history's first quorum, the members copy the initial state of a source. The
+                # source holds state only once it has its Switch, and `member` may be the source.
+                # Then nobody holds the state. The answers to a round show whether anybody does.
                 return self._reconfigurer.open_round(
                     (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
                 )
             switch = Send(
                 Switch(state.current.id, full_list(state.current)), self._roster.links_of([member])
             )
-            # The Switch carries the quorum's member list, so that need not be sent again.
+            # The Switch carries the quorum's member list, so add it to the set of known ones.
             peer.known_lists[state.current.id] = None
             return [switch, *self._reconfigurer.resend_proposal(member)]
         # A group has at most one joiner, so this process replaces an earlier one.

@@ -78,8 +78,8 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: dict[MemberId, None] = {}
-        # Those of `_waiting` that certainly wait in a step that the job still has to make. The
-        # rest of `_waiting` may have run past the job's end (see `limit_of`).
+        # A restarted group may count its loop from 0 again (`may_overrun`), and so wait in a step
+        # after the job's last. These are the members of `_waiting` for which that is ruled out.
         self._waiting_before_end: dict[MemberId, None] = {}
         self._last_wait_began_at = 0.0
         # How long each member's last transfer of the state from other members took.
@@ -218,9 +218,9 @@ class ProgressJudge:
         - The member has made few steps, and may still be importing, compiling or loading its first
           batches.
         - It evaluates. The limit restarts with each forward pass in eval mode.
-        - It may have finished the training, and be saving the final model. This case applies if all
-          waiting groups have rejoined after a failure, and run a loop like `for step in range(n)`.
-          Such a loop starts again at 0, so they may wait in a step past the job's end (ending.py).
+        - Only restarted groups wait for it, in a loop like `for step in range(n)`. Such a loop
+          starts again at 0, so they may wait in a step after the job's last (ending.py). The member
+          may then have finished the training, and be saving the final model.
         """
         usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
         is_warming_up = beat.steps < STEPS_ENOUGH

@@ -27,8 +27,8 @@ class Successor(LighthouseMachine):
             # its member keeps the long wait.
             if workers and all(workers):
                 self._unconfirmed_workers |= dict.fromkeys(workers, member)
-                # If a member in `without_agent` is evicted, and no agent runs its workers,
-                # agents.py takes its node for dead.
+                # Its agent has not reported to this lighthouse yet. If the member is evicted before
+                # that happens, agents.py takes its node for dead.
                 self._workers.without_agent.add(member)
                 # Until agents report all its workers, the member gets only a short wait.
                 state.expect_back(member, now + self._config.heartbeat_timeout_s)

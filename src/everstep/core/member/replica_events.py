@@ -7,6 +7,8 @@ In a group of several ranks, rank 0 is the leader and the others are its followe
 leader's machine takes part in the protocol with other groups. A follower's machine keeps what the
 leader has sent last. Each follower has one ordered connection to the leader, which is never
 reopened: when it ends, the group ends. docs/protocol.md has the whole picture.
+
+A *rank* is a process of one group here. A *quorum rank* is a group's position in the quorum.
 """
 
 import dataclasses
@@ -70,7 +72,7 @@ class Build(msgspec.Struct, frozen=True):
 class Recover(msgspec.Struct, frozen=True):
     """Fetch the live state of `lineage`, and report StateRecovered.
 
-    `donors` are the ranks of the members that serve this state. `source` is the first donor.
+    `donors` are the quorum ranks of the members that serve this state. `source` is the first donor.
     """
 
     quorum: Quorum
@@ -213,7 +215,7 @@ class Returned(msgspec.Struct, frozen=True):
 
 
 class BarrierEnded(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
-    """The new quorum's first collective has ended. `claims` has each member's Claim, by rank."""
+    """The new quorum's first collective has ended. `claims` is indexed by quorum rank."""
 
     quorum_id: QuorumId
     claims: tuple[Claim, ...]
@@ -257,14 +259,14 @@ class VoteEnded(msgspec.Struct, frozen=True):
     lowest: QuorumId
     highest: QuorumId
     are_equal: bool = True
-    # The standing that each member has sent, by rank, if the quorum has partial members.
+    # The standing that each member has sent, by quorum rank, if the quorum has partial members.
     standings: tuple[Standing, ...] = ()
 
 
 class CollectiveFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed"):
     """An operation of this quorum has failed, or building its process group has.
 
-    `peer` is the rank that the error names.
+    `peer` is the quorum rank that the error names.
     """
 
     quorum_id: QuorumId
