@@ -135,6 +135,7 @@ class RankParty(GroupRank):
         )
         if replica.has_left or is_done:
             self._script_has_ended = True
+            self.team.script_ended(self, len(self._seen))
             self._say(Leave("drained" if replica.has_left else "done"))
             return True
         if self._try is None and isinstance(move, Reduce):

@@ -54,6 +54,14 @@ class ForgetsItsUnits(Leader):
         super()._enter(quorum)
 
 
+class LetsFollowersGoDuringAVote(Leader):
+    """The followers hear that the group has left, though its last vote may still commit."""
+
+    @property
+    def _may_followers_leave(self) -> bool:
+        return self.has_left or super()._may_followers_leave
+
+
 class GoesOnFromTheFewest(Leader):
     """H24: the barrier ends with what every script was given, not with what any was."""
 

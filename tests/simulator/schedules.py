@@ -77,7 +77,9 @@ LEAVER_LEFT_ALONE = (
     at("Proposal", "stall", by="g2", seconds=6.0),
     at("VoteCast", "error", by="g0", nth=4),
 )
-# H25: the same with one other member, which commits a step alone and dies before it is heard.
+# The lighthouse may release the leaver before its last vote has ended there.
+IS_DRAINED = (at("VoteEnded", "drain", by="g0", nth=3),)
+# H25: as LEAVER_LEFT_ALONE, with one other member, which commits a step alone and dies before it is heard.
 LEAVER_SURVIVES_ALONE = (
     at("VoteEnded", "drain", by="g0", nth=3),
     at("Proposal", "stall", by="g1", seconds=6.0),

@@ -52,6 +52,9 @@ class Team:
         self._ended: dict[int, tuple[AttemptId, Outcome, Lineage | None]] = {}
         self._begun: dict[int, Beginning] = {}  # by number
         self._together: dict[str, dict[int, tuple[object, Callable[[], None]]]] = {}
+        # How many steps each rank's script has committed, and the points at which scripts have ended.
+        self._commits = dict.fromkeys(range(world.ranks), 0)
+        self._script_ends: set[tuple[int, int]] = set()
         self._has_failed = False
         self._has_silent_end = False  # of a rank, whose connections stay open
 
@@ -186,7 +189,15 @@ class Team:
             )
         if not outcome.committed and party.replica.evictions == batch.evictions:
             self.world.aborted(party.name, batch.step)
+        self._commits[party.rank] += outcome.committed
         return self._ended[number][2]
+
+    def script_ended(self, party: RankParty, units_given: int) -> None:
+        """All ranks leave at the same point, or one would wait for another in a collective."""
+        self._script_ends.add((self._commits[party.rank], units_given))
+        if len(self._script_ends) > 1:
+            ends = sorted(self._script_ends)
+            raise Violation(f"the ranks of {self.name} leave at different (step, unit): {ends}")
 
 
 class Script:

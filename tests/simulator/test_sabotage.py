@@ -25,6 +25,7 @@ from tests.simulator.schedules import (
     FOUNDING_NOT_SENT,
     GRANT_NOT_ON_DISK,
     HASTY,
+    IS_DRAINED,
     LAN,
     LEAVER_LEFT_ALONE,
     LEAVER_SURVIVES_ALONE,
@@ -352,6 +353,13 @@ CASES = {
     ),
     "a rank settles in the next quorum before it begins its leader's step": Sabotage(
         follower=sabotaged_ranks.BeginsOnceSettled, expect="STUCK", is_sharded=True, **_LETS_GO
+    ),
+    "followers leave during their group's last vote": Sabotage(
+        leader=sabotaged_ranks.LetsFollowersGoDuringAVote,
+        expect="leave at different",
+        seed=1,
+        seeds=5,
+        **(_UNITS_OF_RANKS | {"triggers": IS_DRAINED}),
     ),
     "a follower ballots once a step": Sabotage(
         follower=sabotaged_ranks.BallotsOnce,

@@ -115,3 +115,36 @@ def test_a_script_that_does_not_react_to_the_failure_of_its_group_is_ended(victi
         assert time.monotonic() - killed_at > EXIT_GRACE_S / 2, (
             "the scripts had time to end by themselves"
         )
+
+
+class SlowWork:
+    """A collective that takes longer than one slice of the wait."""
+
+    def is_completed(self):
+        return False
+
+    def wait(self, meanwhile):
+        meanwhile()
+
+
+def is_wait_interrupted(presence):
+    with contextlib.suppress(es.GroupDrained):
+        presence.siblings.wait(SlowWork())
+        return False
+    return True
+
+
+def test_ranks_that_have_left_the_job_finish_their_collectives_until_one_script_ends() -> None:
+    """After its last step a script may still evaluate, which broadcasts the module's buffers."""
+    with presences() as team, ThreadPoolExecutor(RANKS) as threads:
+        list(threads.map(lambda presence: presence.__enter__(), team))
+        first, *others = team
+        first.ask_to_leave(20.0)
+        wait_until(lambda: all(presence.replica.has_left for presence in team), DEADLINE_S)
+        was_interrupted = any(map(is_wait_interrupted, team))
+        ends = [threads.submit(first.__exit__, None, None, None)]
+        wait_until(lambda: all(map(is_wait_interrupted, others)), DEADLINE_S)
+        ends += [threads.submit(presence.__exit__, None, None, None) for presence in others]
+        for end in ends:
+            end.result(DEADLINE_S)
+    assert not was_interrupted

@@ -129,7 +129,7 @@ class Siblings:
                 work.wait()
                 return
             with self._marked_as_waiting():
-                work.wait(self._raise_if_failed_or_left)
+                work.wait(self._raise_if_waiting_in_vain)
 
     def abort(self) -> None:
         """Abort the collectives among the ranks. Any thread may call this."""
@@ -139,9 +139,13 @@ class Siblings:
         self.is_closed = True
         self._group.close()
 
-    def _raise_if_failed_or_left(self) -> None:
+    def _raise_if_waiting_in_vain(self) -> None:
+        """Raise if the group has failed, or if it has left the job and a sibling has ended."""
         self._presence.check()
-        if self._presence.replica.has_left:
+        # Having left the job is not enough. The scripts may still evaluate after their last step,
+        # and a rank that gave up here would leave the others waiting in their next collective.
+        replica = self._presence.replica
+        if replica.has_left and replica.has_ended_rank:
             raise GroupDrained
 
     @contextlib.contextmanager

@@ -75,7 +75,7 @@ from everstep.core.messages import (
     ToMember,
 )
 from everstep.core.recovery import RecoveryReport
-from everstep.core.types import LocalProtocolError, QuorumId
+from everstep.core.types import LocalProtocolError, Phase, QuorumId
 
 LEADER_RANK = 0
 
@@ -144,6 +144,16 @@ class Leader(Replica):
         """Whether a vote has shown different weights, and its outcome awaits their comparison."""
         return self.deferred_vote is not None
 
+    @property
+    def _may_followers_leave(self) -> bool:
+        """Whether the followers are told that the group has left the job, which ends their scripts.
+
+        The lighthouse may release this group while the group's last vote is still on its way. That
+        vote may yet commit the step, so the followers must stay until it has ended.
+        """
+        has_own_script_ended = LEADER_RANK in self._reports[Leave]
+        return has_own_script_ended or (self.has_left and self.phase is not Phase.VOTING)
+
     def next_move(self, *, at_vote: bool = False) -> Move:
         """Return the next move. Once this rank has done its part, it waits for the others."""
         move = super().next_move(at_vote=at_vote)
@@ -165,7 +175,7 @@ class Leader(Replica):
         """Record this rank's ballot, and cast the group's vote if all ballots are in."""
         if self._ends_with_job:
             return None, self._end_with_job()
-        if not self._may_vote():
+        if self.has_left or not self._may_vote():
             return None, []
         ballots = self._reports[Ballot]
         ballots[LEADER_RANK] = ballot
@@ -230,6 +240,7 @@ class Leader(Replica):
             return super().receive(event, now)
         if not self._is_current(event, key):
             return []
+        self.has_ended_rank |= isinstance(event, Leave)
         reports = self._reports[type(event)]
         reports[rank] = event
         return self._on_all_reported(event, reports, now) if len(reports) == self.group_size else []
@@ -241,7 +252,9 @@ class Leader(Replica):
                 return quorum_id == self._quorum_id
             case UnitReduced(quorum_id, unit):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
-                return is_current and unit == self.units and not self.is_frozen
+                # Once the group has left, the followers' scripts no longer wait for the unit.
+                is_interrupted = self.is_frozen or self.has_left
+                return is_current and unit == self.units and not is_interrupted
             case Compared(quorum_id):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
                 return is_current and self._is_comparing
@@ -352,7 +365,7 @@ class Leader(Replica):
             is_settled=self.is_settled,
             is_frozen=self.is_frozen,
             is_in_doubt=self.is_in_doubt,
-            has_left=self.has_left or LEADER_RANK in self._reports[Leave],
+            has_left=self._may_followers_leave,
             others_stay=self.others_stay,
             is_comparing=self._is_comparing,
             plan=self.plan,
@@ -364,6 +377,7 @@ class Leader(Replica):
             donor=self.donor,
             donors_named=self.donors_named,
             is_departing=self.is_departing,
+            has_ended_rank=self.has_ended_rank,
         )
 
 

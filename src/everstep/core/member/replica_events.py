@@ -485,6 +485,8 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     donors_named: int = 0
     # The group is asked to leave or has left (Replica.is_departing).
     is_departing: bool = False
+    # The script has ended on some rank of the group.
+    has_ended_rank: bool = False
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
