@@ -212,11 +212,6 @@ def _request_in_turn(
                 response = request(connection, target, method, urlsplit(url).path + path, scope)
                 _check_that_a_lighthouse_answers(response, url)
                 text = response.read().decode(errors="replace").strip()
-                if response.getheader(NOBODY_LEADS) is None:
-                    break
-                # An agent has answered that it knows no lighthouse. Perhaps that agent is just cut
-                # off from the job's other nodes, so try the next address.
-                reasons.append(text)
             finally:
                 connection.close()
         except (OSError, http.client.HTTPException) as error:
@@ -227,22 +222,32 @@ def _request_in_turn(
                     "repeat it, and leave that address out if it stays silent"
                 ) from error
             reasons.append(describe_error(error))
-    else:
-        raise LighthouseUnreachable(
-            f"no lighthouse at {target.url}: {'; '.join(dict.fromkeys(reasons))}"
-        )
-    if response.status == http.client.SERVICE_UNAVAILABLE:
+            continue
+        if response.getheader(NOBODY_LEADS) is None:
+            _check_status(response.status, text, url, path)
+            return text
+        # An agent has answered that it knows no lighthouse. Perhaps that agent is just cut off
+        # from the job's other nodes, so try the next address.
+        reasons.append(text)
+    raise LighthouseUnreachable(
+        f"no lighthouse at {target.url}: {'; '.join(dict.fromkeys(reasons))}"
+    )
+
+
+def _check_status(status: int, text: str, url: str, path: str) -> None:
+    """Raise LighthouseUnreachable for status 503, and ConfigError for any other but 200."""
+    if status == http.client.OK:
+        return
+    if status == http.client.SERVICE_UNAVAILABLE:
         raise LighthouseUnreachable(text)
-    if response.status != http.client.OK:
-        if text == NO_SUCH_ROUTE and urlsplit(url).path:
-            # The configured URL has a path after HOST:PORT, and that path may be wrong.
-            raise ConfigError(not_a_lighthouse_message(url))
-        if text == NO_SUCH_ROUTE and path.startswith("/api/v1/force-lead"):
-            raise ConfigError(f"the lighthouse at {url} has no failover, so it leads already")
-        if text == NO_SUCH_ROUTE:
-            raise ConfigError(f"the lighthouse at {url} does not know this request: upgrade it")
-        raise ConfigError(text or f"HTTP {response.status}")
-    return text
+    if text == NO_SUCH_ROUTE and urlsplit(url).path:
+        # The configured URL has a path after HOST:PORT, and that path may be wrong.
+        raise ConfigError(not_a_lighthouse_message(url))
+    if text == NO_SUCH_ROUTE and path.startswith("/api/v1/force-lead"):
+        raise ConfigError(f"the lighthouse at {url} has no failover, so it leads already")
+    if text == NO_SUCH_ROUTE:
+        raise ConfigError(f"the lighthouse at {url} does not know this request: upgrade it")
+    raise ConfigError(text or f"HTTP {status}")
 
 
 class Subscription:
