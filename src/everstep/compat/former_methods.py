@@ -154,16 +154,16 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
 
     @property
     def accumulated(self) -> int:
-        return self._engine.step_so_far.accumulated
+        return self._engine.step_so_far.batches_handed_out
 
     @accumulated.setter
     def accumulated(self, value: int) -> None:
-        self._engine.step_so_far.accumulated = value
+        self._engine.step_so_far.batches_handed_out = value
 
     @property
     def accumulates(self) -> bool:
-        return self._engine.step_so_far.accumulates
+        return self._engine.step_so_far.has_more_batches
 
     @accumulates.setter
     def accumulates(self, value: bool) -> None:
-        self._engine.step_so_far.accumulates = value
+        self._engine.step_so_far.has_more_batches = value

@@ -96,8 +96,8 @@ class StepSoFar:
     # The first error that the script has reported. This group then votes no.
     error: Exception | None = None
     # How many batches `sampler.steps()` has handed out in this step, and whether more follow.
-    accumulated: int = 0
-    accumulates: bool = False
+    batches_handed_out: int = 0
+    has_more_batches: bool = False
 
 
 class AllReduce:

@@ -185,27 +185,46 @@ class Reducer:
         # collector does not see through a tensor's hooks, so the module would never be freed.
         reducer = weakref.ref(self)
 
-        def accumulated(tensor: torch.Tensor) -> None:
+        def on_gradient(tensor: torch.Tensor) -> None:
             alive = reducer()
             if alive is not None:
                 alive._on_gradient_ready(tensor)
 
-        hook = parameter.register_post_accumulate_grad_hook(accumulated)  # type: ignore[no-untyped-call]
+        hook = parameter.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-untyped-call]
         self._hooks.append(hook)
 
     def before_forward(self) -> None:
         """Begin the step. A joiner must take over the state now, before anything is computed."""
-        if not self._has_checked_sharding:
-            self._has_checked_sharding = True
-            if count_fsdp2_modules(self._module) != self._fsdp2_module_count:
-                raise ConfigError(
-                    "fully_shard() was called after es.DistributedDataParallel(): shard the "
-                    "module first"
-                )
+        self._check_sharding_once()
         if self.differing:
             # The job's state did not fit the module. The script may have changed the module since,
             # as by pruning. So ask for another load, which updates `differing` as the step begins.
             self._engine.live_state.load_again(self._name)
+        self._begin_step()
+        self._fill_in_and_report_differences()
+        self._find_copies()
+        if not self._are_weights_shared:
+            self._are_weights_shared = True
+            self._share_initial_values()
+        # Hook any parameters that the script has unfrozen since the last pass.
+        self._buckets()
+        self._forget_failed_backward_pass()
+        if self._module.training:
+            self._engine.note_forward()
+            self.is_used = True
+
+    def _check_sharding_once(self) -> None:
+        """Raise ConfigError if the script has sharded the module after wrapping it."""
+        if self._has_checked_sharding:
+            return
+        self._has_checked_sharding = True
+        if count_fsdp2_modules(self._module) != self._fsdp2_module_count:
+            raise ConfigError(
+                "fully_shard() was called after es.DistributedDataParallel(): shard the "
+                "module first"
+            )
+
+    def _begin_step(self) -> None:
         if self._engine.is_between_steps and not torch.compiler.is_compiling():
             # torch.func may have replaced the parameters with stand-ins. Beginning a step may send,
             # load or save the state, so the real parameters are put back for that time.
@@ -213,6 +232,9 @@ class Reducer:
                 self._engine.begin_step_for_forward()
         else:
             self._engine.begin_step_for_forward()
+
+    def _fill_in_and_report_differences(self) -> None:
+        """Fill in the late entries, and report keys that only the module or the job's state has."""
         keys_to_report = self.differing
         if self.late_entries.are_awaited:
             self.late_entries.fill_in()
@@ -225,19 +247,14 @@ class Reducer:
                 "module the same way in all groups; if the script changes it later, for example by "
                 "pruning, let manager.current_step() decide when"
             )
-        self._find_copies()
-        if not self._are_weights_shared:
-            self._are_weights_shared = True
-            self._share_initial_values()
-        # Hook any parameters that the script has unfrozen since the last pass.
-        self._buckets()
+
+    def _forget_failed_backward_pass(self) -> None:
+        """Forget a backward pass that has raised an exception, and so has never ended.
+
+        A pass that has launched a bucket stays open, and its other buckets are reduced later.
+        """
         if self._pass is not None and not self._pass.launched:
-            # A backward pass that raises an exception never ends. If it has launched no bucket, it
-            # can be forgotten. Otherwise it stays open, and its other buckets are reduced later.
             self._pass = None
-        if self._module.training:
-            self._engine.note_forward()
-            self.is_used = True
 
     def _share_initial_values(self) -> None:
         """Broadcast the first member's weights, for a module that was wrapped after the first step.
@@ -274,8 +291,7 @@ class Reducer:
 
     @property
     def _reduces_gradients(self) -> bool:
-        # `accumulates` is True while `sampler.steps()` has more batches to hand out in this step.
-        return self.is_syncing and not self._engine.step_so_far.accumulates
+        return self.is_syncing and not self._engine.step_so_far.has_more_batches
 
     def _find_copies(self) -> None:
         """Find out whether the other ranks of this group hold copies of the module."""
@@ -407,9 +423,8 @@ class Reducer:
 
     def _outermost_pass_ended(self) -> None:
         self._passes_with_callback.clear()
-        # `accumulated` is the number of batches that `sampler.steps()` has handed out in this step.
         # Under `steps()` only the last batch's pass is reduced, so `passes` must still be 0 here.
-        if self.passes and self._engine.step_so_far.accumulated:
+        if self.passes and self._engine.step_so_far.batches_handed_out:
             raise ConfigError(
                 "the gradients of this step are averaged already: with steps(), call backward() "
                 "once for each batch, before you take the next one. If a batch has several losses, "

@@ -439,7 +439,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             slots=self._slots,
             draws=len(self._used),
             batch_size=self._batch_size,
-            weight=max(1, self._engine.step_so_far.accumulated),
+            weight=max(1, self._engine.step_so_far.batches_handed_out),
         )
 
     def before_vote(self) -> None:
@@ -787,10 +787,10 @@ def _one_step(
     engine: Engine, batches: Iterator[Any], wants_more: Callable[[int], bool]
 ) -> Iterator[Any]:
     for number, batch in enumerate(batches, start=1):
-        engine.step_so_far.accumulated = number
+        engine.step_so_far.batches_handed_out = number
         # While this is True, `backward()` only accumulates gradients, as within `no_sync()`.
-        engine.step_so_far.accumulates = wants_more(number)
+        engine.step_so_far.has_more_batches = wants_more(number)
         yield batch
-        if not engine.step_so_far.accumulates:
+        if not engine.step_so_far.has_more_batches:
             engine.end_batches()
             return

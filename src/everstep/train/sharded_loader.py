@@ -304,7 +304,7 @@ class ShardedLoader(Generic[Shard]):
             slot=self._slot,
             slots=self._slots,
             draws=draws,
-            weight=max(1, self._engine.step_so_far.accumulated) if draws else 0,
+            weight=max(1, self._engine.step_so_far.batches_handed_out) if draws else 0,
             ended=ended,
             further=self._drawn[1],
         )
