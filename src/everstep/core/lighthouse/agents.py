@@ -114,7 +114,7 @@ class WorkerBook:
         self._late_restart_deadline = 0.0
 
         # After a failover: the members with a worker that no agent has reported yet (successor.py).
-        self.without_agent: set[MemberId] = set()
+        self.agent_not_heard_from: set[MemberId] = set()
 
     def runs(self, link: int, workers: tuple[str, ...]) -> None:
         """Note that the agent on this link runs exactly these workers."""
@@ -484,8 +484,10 @@ class Agents:
         # If no connected agent runs the member's workers, and none has reported their end, the node
         # is probably dead. But a member that has not said Hello to this lighthouse may have been
         # restarted under new worker names. Its node is reported as lost only after a failover
-        # (`without_agent`), because a dead node is the likeliest cause of a failover.
-        expects_agent = self._roster.of(member) is not None or member in self._book.without_agent
+        # (`agent_not_heard_from`), because a dead node is the likeliest cause of a failover.
+        expects_agent = (
+            self._roster.of(member) is not None or member in self._book.agent_not_heard_from
+        )
         if workers and expects_agent and link is None and not self._book.why_ended(workers):
             self._report_node_lost(group)
 

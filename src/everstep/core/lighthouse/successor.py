@@ -27,9 +27,8 @@ class Successor(LighthouseMachine):
             # its member keeps the long wait.
             if workers and all(workers):
                 self._unconfirmed_workers |= dict.fromkeys(workers, member)
-                # Its agent has not reported to this lighthouse yet. If the member is evicted before
-                # that happens, agents.py takes its node for dead.
-                self._workers.without_agent.add(member)
+                # If the member is evicted while in this set, agents.py takes its node for dead.
+                self._workers.agent_not_heard_from.add(member)
                 # Until agents report all its workers, the member gets only a short wait.
                 state.expect_back(member, now + self._config.heartbeat_timeout_s)
         return out
@@ -52,7 +51,7 @@ class Successor(LighthouseMachine):
             each in self._unconfirmed_workers for each in state.workers_of(member)
         ):
             return
-        self._workers.without_agent.discard(member)
+        self._workers.agent_not_heard_from.discard(member)
         # There is no wait to extend if the member has connected, or if its short wait has run out.
         # In the second case the failure detector suspects it, and has stopped watching it.
         if member in state.return_deadlines and self._detector.is_watched(member):
