@@ -7,7 +7,7 @@ only when its script has every result of the step, and it never changes its vote
 commit or abort at once if, and only if, it has voted. The rules are in docs/protocol.md.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 
 import msgspec
 
@@ -156,11 +156,7 @@ def contradicting(reports: Sequence[Report]) -> list[Report]:
     """
     if _are_consistent(reports):
         return []
-    # Equal reports need to be tried only once, and the first of them is kept. In a dict the value
-    # that is written last wins, which is why the reports are read backwards.
-    distinct = {(r.lineage, r.attempt, r.phase, r.tag): r for r in reversed(reports)}
-    # The dict is in backward order, so it is reversed before the list is cut to CANDIDATES_MAX.
-    candidates = list(reversed(distinct.values()))[:CANDIDATES_MAX]
+    candidates = _distinct(reports)[:CANDIDATES_MAX]
     # The candidate that fits the most reports is believed, together with those reports.
     believed: list[Report] = []
     for candidate in candidates:
@@ -168,6 +164,18 @@ def contradicting(reports: Sequence[Report]) -> list[Report]:
         if len(fitting) > len(believed):
             believed = fitting
     return [report for report in reports if report not in believed]
+
+
+def _distinct(reports: Sequence[Report]) -> list[Report]:
+    """Return the first report of each claim, ordered by where each claim is made last."""
+    first_report: dict[Hashable, Report] = {}
+    last_position: dict[Hashable, int] = {}
+    for position, report in enumerate(reports):
+        claim = (report.lineage, report.attempt, report.phase, report.tag)
+        first_report.setdefault(claim, report)
+        last_position[claim] = position
+    claims = sorted(last_position, key=lambda claim: last_position[claim])
+    return [first_report[claim] for claim in claims]
 
 
 def _are_consistent(reports: Sequence[Report]) -> bool:
