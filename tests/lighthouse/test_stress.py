@@ -151,7 +151,7 @@ def test_a_connection_without_a_request_half_a_one_or_an_answer_not_taken_is_cut
         listener = socket.create_server(("127.0.0.1", 0))
         listener.setblocking(False)
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        server = await listen(runner, listener, None, request_s=0.2)
+        server = await listen(runner, listener, None, keepalive_s=0.2)
         assert runner.server is not None
         said = (
             b"",

@@ -50,24 +50,24 @@ _http_log = logging.getLogger("everstep.http")
 class Connection(web.RequestHandler):
     """One HTTP connection, which is cut if it sends too much or begins no request in time.
 
-    The client has `2 * request_s` seconds to send each request. If it stays idle after a response,
-    aiohttp closes the connection sooner, after `request_s` seconds (its keepalive timeout).
+    The client has `2 * keepalive_s` seconds to send each request. If it stays idle after a
+    response, aiohttp closes the connection sooner, after `keepalive_s` seconds.
     """
 
-    __slots__ = ("_bytes_left", "_request_s", "_timer", "is_refused", "is_relayed", "lost")
+    __slots__ = ("_bytes_left", "_keepalive_s", "_timer", "is_refused", "is_relayed", "lost")
 
-    def __init__(self, server: web.Server, request_s: float) -> None:
+    def __init__(self, server: web.Server, keepalive_s: float) -> None:
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),
             access_log=None,  # type: ignore[arg-type]
             logger=_http_log,
-            keepalive_timeout=request_s,
+            keepalive_timeout=keepalive_s,
             lingering_time=0.0,  # nothing here reads a body
             max_line_size=REQUEST_BYTES_MAX,
             max_field_size=REQUEST_BYTES_MAX,
         )
-        self._request_s = request_s
+        self._keepalive_s = keepalive_s
         # This timer cuts the connection at its deadline. Links and event streams have none.
         self._timer: asyncio.TimerHandle | None = None
         self._bytes_left: float = REQUEST_BYTES_MAX
@@ -133,12 +133,12 @@ class Connection(web.RequestHandler):
         self._bytes_left = REQUEST_BYTES_MAX
         if self.transport is not None:
             self._timer = asyncio.get_running_loop().call_later(
-                2 * self._request_s, self.transport.abort
+                2 * self._keepalive_s, self.transport.abort
             )
 
 
 def protocol_factory(
-    runner: web.AppRunner, request_s: float = KEEPALIVE_TIMEOUT_S
+    runner: web.AppRunner, keepalive_s: float = KEEPALIVE_TIMEOUT_S
 ) -> Callable[[], asyncio.Protocol]:
     """Return the protocol factory for new connections to the runner's app.
 
@@ -154,7 +154,7 @@ def protocol_factory(
     def connection() -> asyncio.Protocol:
         nonlocal warned_at
         if len(server.connections) < connections_max:
-            return Connection(server, request_s)
+            return Connection(server, keepalive_s)
         if time.monotonic() >= warned_at + LOG_REPEAT_S:
             warned_at = time.monotonic()
             log.warning(
@@ -170,16 +170,16 @@ async def listen(
     runner: web.AppRunner,
     listener: socket.socket,
     tls: ssl.SSLContext | None,
-    request_s: float = KEEPALIVE_TIMEOUT_S,
+    keepalive_s: float = KEEPALIVE_TIMEOUT_S,
 ) -> asyncio.Server:
     """Serve the runner's app on a socket that is bound."""
-    handshake_s = request_s if tls is not None else None
+    handshake_s = keepalive_s if tls is not None else None
     # asyncio uses `backlog` for two things: the length of the kernel's queue, and the number of
     # connections that it accepts in one go. It accepts all of those before `protocol_factory` can
     # count or refuse the first, so a large batch could use up the reserved descriptors. We
     # therefore give asyncio a small number, and lengthen the kernel's queue with `listener.listen`.
     serving = await asyncio.get_running_loop().create_server(
-        protocol_factory(runner, request_s),
+        protocol_factory(runner, keepalive_s),
         sock=listener,
         ssl=tls,
         backlog=FDS_RESERVED // 8,
