@@ -136,7 +136,7 @@ class Comparison:
         """
         self._parameters.watch(name, thing)
 
-    def another(self) -> "Comparison":
+    def with_same_settings(self) -> "Comparison":
         """Return a comparison with the same settings, which watches nothing yet."""
         return Comparison(
             self._within_steps,

@@ -113,7 +113,9 @@ class Holdings:
         """
         self._is_placed_by_launcher = is_placed_by_launcher
         # Copies compares weights within the group, so it gets a second Comparison for itself.
-        self._copies = None if siblings is None else Copies(siblings, self._comparison.another())
+        self._copies = (
+            None if siblings is None else Copies(siblings, self._comparison.with_same_settings())
+        )
         # `siblings.gather` goes through a store, which serves MEMBERS_MAX ranks at most.
         self._must_compare_unclear = siblings is not None and siblings.size <= MEMBERS_MAX
         self._commits = 0
