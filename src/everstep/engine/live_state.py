@@ -151,7 +151,7 @@ class LiveState:
         self.new_parts: set[str] = set()
         self.checkpoints = Checkpoints()
         # Exchanges values among the ranks of this group. It is None until the Manager has started.
-        self.ranks: RankExchange | None = None
+        self.rank_exchange: RankExchange | None = None
         # Whether the state that was just loaded came from a checkpoint, not from another group.
         self.is_from_checkpoint = False
         # Why the state could not be lent last time. The same reason is not logged again.

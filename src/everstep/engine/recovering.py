@@ -158,7 +158,7 @@ class Recovery:
         self._is_state_checked = False
         # The steps that this rank has seen commit. All ranks of a group count alike.
         self.steps_committed = 0
-        state.ranks = RankExchange(presence)
+        state.rank_exchange = RankExchange(presence)
 
     # ---- disk
 

@@ -305,7 +305,7 @@ class Checkpointer(Checkpoints):
 
     def _all_gather(self, name: str, value: bytes) -> list[bytes]:
         """Wait until all ranks of this group have called this. Return their values, by rank."""
-        rank_exchange = self._engine.live_state.ranks
+        rank_exchange = self._engine.live_state.rank_exchange
         assert rank_exchange is not None
         return rank_exchange.exchange(f"checkpoints {name}", value)
 
