@@ -169,11 +169,10 @@ class Evaluation:
             if self._siblings_with_copies is not None:
                 first += stride * self._siblings_with_copies.rank
                 stride *= self._siblings_with_copies.size
-            # `like` makes a copy of the loader that loads only the given batches.
             batches: Iterable[Any] = (
                 itertools.islice(loader, first, None, stride)
                 if indices is None
-                else like(loader, indices[first::stride])
+                else loader_like(loader, indices[first::stride])
             )
             return Share(order, *self._sum(batches, measure))
 
@@ -515,7 +514,7 @@ class Evaluation:
         return True
 
 
-def like(loader: Any, batches: Iterable[list[int]]) -> DataLoader[Any]:
+def loader_like(loader: Any, batches: Iterable[list[int]]) -> DataLoader[Any]:
     """Return a DataLoader like this one, for these batches of indices into its dataset."""
     settings = {name: getattr(loader, name) for name in _COPIED_SETTINGS}
     return DataLoader(loader.dataset, batch_sampler=batches, **settings)

@@ -16,7 +16,7 @@ import torch
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
 
 from everstep.engine.engine import PLACE_ARGUMENTS
-from everstep.engine.evaluation import like
+from everstep.engine.evaluation import loader_like
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.errors import ConfigError
 from everstep.train import formats
@@ -126,8 +126,7 @@ class SharedLoader:
         self._seed = seed
         self._workers = announced_workers(manager)
         self._epochs = self._sampler.epochs(_ENDLESS_EPOCHS)
-        # This is a DataLoader with the options of `loader`, and with our sampler.
-        self._dataloader = like(loader, self._sampler)
+        self._dataloader = loader_like(loader, self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this group's batches of one epoch. An epoch with no batch left is passed over.

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 import xxhash
 
-from everstep.engine.evaluation import indices_of, like
+from everstep.engine.evaluation import indices_of, loader_like
 from everstep.errors import ConfigError
 from everstep.recovery import Arrival, Snapshot
 
@@ -104,13 +104,13 @@ class OpenShard:
         if indices is None:
             self._batches = iter(self._loader)
             return
-        # `indices` has the dataset indices of each batch. So a copy of the loader (`like`) can
-        # begin anywhere, and need not load the other ranks' batches at all.
+        # `indices` has the dataset indices of each batch. So a copy of the loader can begin
+        # anywhere, and need not load the other ranks' batches at all.
         starts = range(start_batch * self._ranks, len(indices), self._ranks)
         own_indices = [
             self._batch_for_rank(indices[start : start + self._ranks]) for start in starts
         ]
-        self._batches = iter(like(self._loader, own_indices))
+        self._batches = iter(loader_like(self._loader, own_indices))
         self._read_count = start_batch
         # The copy yields only this rank's batches, so it is read as if this were the only rank.
         self._rank = 0
