@@ -61,7 +61,7 @@ class Job(Stage):
         elif journal != WHOLE:
             self._disk = journal
         self.lighthouse = LighthouseMachine(
-            self._config, self._disk, is_doubtful=journal == DAMAGED
+            self._config, self._disk, is_journal_damaged=journal == DAMAGED
         )
         self._lighthouse_did(self.lighthouse.start(self.now))
 

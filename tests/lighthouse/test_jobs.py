@@ -35,9 +35,12 @@ class Fragile:
 
 
 def fragile(
-    job_id: str, settings: LighthouseSettings, record: JournalRecord | None, is_doubtful: bool
+    job_id: str,
+    settings: LighthouseSettings,
+    record: JournalRecord | None,
+    is_journal_damaged: bool,
 ) -> Fragile:
-    return Fragile(make_machine(job_id, settings, record, is_doubtful))
+    return Fragile(make_machine(job_id, settings, record, is_journal_damaged))
 
 
 @contextlib.asynccontextmanager

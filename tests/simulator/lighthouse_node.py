@@ -69,7 +69,9 @@ class LighthouseNode:
         config = dataclasses.replace(
             self.config, ids_above=self._lives + int(self._world.now * 1000)
         )
-        self.machine = self._world.lighthouse_type(config, self.disk, is_doubtful=self._is_damaged)
+        self.machine = self._world.lighthouse_type(
+            config, self.disk, is_journal_damaged=self._is_damaged
+        )
         self._losses = LossWatch(self._world, self.disk)
         self._perform(self.machine.start(self._world.now))
 

@@ -222,9 +222,13 @@ class SabotagedLighthouse(LighthouseMachine):
     paths_type: type[BrokenPaths] = BrokenPaths
 
     def __init__(
-        self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
+        self,
+        config: JobConfig,
+        record: JournalRecord | None = None,
+        *,
+        is_journal_damaged: bool = False,
     ) -> None:
-        super().__init__(config, record, is_doubtful=is_doubtful)
+        super().__init__(config, record, is_journal_damaged=is_journal_damaged)
         self._state.paths = self.paths_type(config.path_pause_s)
         self._reconfigurer = self.changes_type(self._state)
         self._founding = self.founding_type(self._state)

@@ -26,10 +26,14 @@ class ForgetsTheGapsOfEarlierStarts(LighthouseMachine):
     """G10 with the gap of this start alone: a second restart makes an old record look new."""
 
     def __init__(
-        self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
+        self,
+        config: JobConfig,
+        record: JournalRecord | None = None,
+        *,
+        is_journal_damaged: bool = False,
     ) -> None:
         record = msgspec.structs.replace(record, gaps=()) if record is not None else None
-        super().__init__(config, record, is_doubtful=is_doubtful)
+        super().__init__(config, record, is_journal_damaged=is_journal_damaged)
 
 
 class _EvictsForTheDead(Strangers):

@@ -78,10 +78,14 @@ class ForgetsTheWorkers(LighthouseMachine):
     """The next lighthouse learns which processes a member has only from its Hello."""
 
     def __init__(
-        self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
+        self,
+        config: JobConfig,
+        record: JournalRecord | None = None,
+        *,
+        is_journal_damaged: bool = False,
     ) -> None:
         record = msgspec.structs.replace(record, workers=()) if record is not None else None
-        super().__init__(config, record, is_doubtful=is_doubtful)
+        super().__init__(config, record, is_journal_damaged=is_journal_damaged)
 
 
 @pytest.mark.parametrize("ranks", [1, 2])

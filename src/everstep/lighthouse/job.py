@@ -73,14 +73,11 @@ def make_machine(
     job_id: str,
     settings: LighthouseSettings,
     record: JournalRecord | None,
-    is_doubtful: bool,
+    is_journal_damaged: bool,
     address: str = "",
     kind: type[LighthouseMachine] = LighthouseMachine,
 ) -> LighthouseMachine:
-    """Return a job's state machine, with new random ids and the journal's last record.
-
-    `is_doubtful` means that there is no record because the journal could not be read.
-    """
+    """Return a job's state machine, with new random ids and the journal's last record."""
     gone_return_timeout_s = JobConfig.gone_return_timeout_s
     # `settings.state` is the URL of an etcd, in which several lighthouses share their journals.
     has_standbys = bool(settings.state)
@@ -103,7 +100,7 @@ def make_machine(
         gone_return_timeout_s=gone_return_timeout_s,
         ids_above=min(max(0, int(time.time() - START_OF_2026)), CLOCK_EPOCH_MAX),
     )
-    return kind(config, record, is_doubtful=is_doubtful)
+    return kind(config, record, is_journal_damaged=is_journal_damaged)
 
 
 class Job(Generic[MachineT]):

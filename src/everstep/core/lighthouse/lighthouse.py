@@ -97,14 +97,15 @@ class LighthouseMachine:
     """The state machine of one job. The caller numbers the links and never reuses a number."""
 
     def __init__(
-        self, config: JobConfig, record: JournalRecord | None = None, *, is_doubtful: bool = False
+        self,
+        config: JobConfig,
+        record: JournalRecord | None = None,
+        *,
+        is_journal_damaged: bool = False,
     ) -> None:
-        """Continue from the journal's record, if there is one.
-
-        `is_doubtful` means that there is no record because the journal could not be read.
-        """
+        """Continue from the journal's record, if there is one."""
         self._config = config
-        self._state = JobState(config, record, is_doubtful=is_doubtful)
+        self._state = JobState(config, record, is_journal_damaged=is_journal_damaged)
         self._roster = self._state.roster
         self._joiners = self._state.joiners
         self._detector = self._state.detector

@@ -285,12 +285,9 @@ class JobState:
     has_lost_quorums = False
 
     def __init__(
-        self, config: JobConfig, record: JournalRecord | None, *, is_doubtful: bool = False
+        self, config: JobConfig, record: JournalRecord | None, *, is_journal_damaged: bool = False
     ) -> None:
-        """Continue from the journal's record, if there is one.
-
-        `is_doubtful` means that there is no record because the journal could not be read.
-        """
+        """Continue from the journal's record, if there is one."""
         self.config = config
         self.roster = Roster()
         self.detector: FailureDetector[MemberId] = FailureDetector(
@@ -300,7 +297,7 @@ class JobState:
         )
         self.joiners: dict[MemberId, None] = {}
         # Any record may be out of date: somebody may have restored an old copy of the journal.
-        may_be_old = record is not None or is_doubtful
+        may_be_old = record is not None or is_journal_damaged
         record = record or JournalRecord(
             config.job_id, config.lighthouse, epoch=0, incarnation_limit=0
         )
@@ -311,7 +308,7 @@ class JobState:
         # Some group may hold state, but its name is unknown. This also prevents a new history.
         # `record.forgotten` stores the names in `missed`. Without any names, it is () if this flag
         # is set, and None otherwise.
-        self.are_holders_unknown = is_doubtful or record.forgotten == ()
+        self.are_holders_unknown = is_journal_damaged or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
         self.gone: dict[str, None] = BoundedDict(GONE_KEPT_MAX)
         self.obsolete_branches = record.closed
