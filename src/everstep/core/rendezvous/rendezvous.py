@@ -43,7 +43,7 @@ from everstep.core.rendezvous.node_messages import (
 from everstep.core.rendezvous.rank_reports import event_of
 from everstep.core.rendezvous.rendezvous_nodes import (
     REASON_CHARS_MAX,
-    ROUNDS_MAX,
+    RESTART_COUNT_MAX,
     Node,
     NodeRoster,
     RendezvousConfig,
@@ -277,8 +277,8 @@ class RendezvousMachine:
         node.heard_at = now
         match message:
             case JoinRound(last_round, restarts):
-                # ROUNDS_MAX only guards against an absurd count from a faulty node.
-                node.restarts = max(node.restarts, min(restarts, ROUNDS_MAX))
+                # The bound only guards against an absurd count from a faulty node.
+                node.restarts = max(node.restarts, min(restarts, RESTART_COUNT_MAX))
                 if why := self._exclusions.why_excluded(node.spec.machine_name):
                     refusal = _refusal(link, NodeRefusal.EXCLUDED, why)
                     return [refusal, *self._remove(node, "it is excluded", now)]

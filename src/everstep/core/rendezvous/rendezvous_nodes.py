@@ -16,7 +16,8 @@ from everstep.core.types import REPLICA_ID_CHARS_MAX
 
 # Upper bounds for the values in a node's messages.
 NODES_MAX = 100_000
-ROUNDS_MAX = 1 << 48
+ROUND_NUMBER_MAX = 1 << 48
+RESTART_COUNT_MAX = 1 << 48
 ADDRESS_CHARS_MAX = 300
 LIFE_CHARS_MAX = 64
 DURATION_MAX_S = 30 * 86400.0
@@ -196,7 +197,7 @@ def _last_round_error(last: RoundInfo | None) -> str:
     """Return what is invalid in a node's report of the last round that it was in, or ""."""
     if last is None:
         return ""
-    if not 0 < last.round.n <= ROUNDS_MAX or not 0 <= last.rank < last.size <= NODES_MAX:
+    if not 0 < last.round.n <= ROUND_NUMBER_MAX or not 0 <= last.rank < last.size <= NODES_MAX:
         return (
             f"this node reports an impossible last round: number {last.round.n}, rank {last.rank}, "
             f"size {last.size}"
@@ -217,8 +218,10 @@ def _limits_error(hello: NodeHello) -> str:
             return f"{name} is {value}; it must be from 0 to {DURATION_MAX_S:g}"
     if not 0 <= spec.min_healthy <= spec.max_nodes:
         return f"min_healthy is {spec.min_healthy}; it must be from 0 to {spec.max_nodes}"
-    if not 0 <= hello.restarts <= ROUNDS_MAX:
-        return f"the count of restarts is {hello.restarts}; it must be from 0 to {ROUNDS_MAX}"
+    if not 0 <= hello.restarts <= RESTART_COUNT_MAX:
+        return (
+            f"the count of restarts is {hello.restarts}; it must be from 0 to {RESTART_COUNT_MAX}"
+        )
     return ""
 
 
