@@ -1,6 +1,6 @@
 """What people are told of each group follows from the job's events, and gives way to what the machine knows."""
 
-from everstep.core.messages import DONE, Cause
+from everstep.core.messages import LEFT_WITHOUT_ERROR, Cause
 from everstep.core.status.chronicle import Chronicle, GroupState
 from everstep.core.status.events import EventKind, JobEvent
 
@@ -105,7 +105,7 @@ def test_a_group_that_leaves_on_purpose_is_no_incident() -> None:
 def test_groups_that_left_at_the_end_of_their_script_have_finished_when_the_job_has() -> None:
     left = [
         JobEvent(kind=EventKind.MEMBER_LEFT, at=8.0, replica_id=n, evidence=why)
-        for n, why in (("0", DONE), ("1", ""))
+        for n, why in (("0", LEFT_WITHOUT_ERROR), ("1", ""))
     ]
     chronicle = told(FOUNDED, *left, JobEvent(kind=EventKind.JOB_ENDED, at=9.0))
     assert [chronicle.groups[name].state for name in "01"] == [GroupState.FINISHED, GroupState.LEFT]

@@ -1,7 +1,7 @@
 """Who is sent away after the job's end, and who may train again."""
 
 from everstep.core.member.replica_events import Leave
-from everstep.core.messages import DONE
+from everstep.core.messages import LEFT_WITHOUT_ERROR
 from tests.core.agent_stage import AgentStage
 
 TWO_TRAIN = "groups 2; lighthouse start; start a b; build a b; recover b; step a b"
@@ -12,7 +12,7 @@ def play(stage, commands):
 
 
 def finish(stage, name):
-    stage._tell(stage.actors[name], Leave(DONE, has_finished=True))
+    stage._tell(stage.actors[name], Leave(LEFT_WITHOUT_ERROR, has_finished=True))
     play(stage, "wait 0")
     return play(stage, f"kill {name}; wait 0.5")
 

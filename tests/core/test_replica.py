@@ -34,7 +34,7 @@ from everstep.core.member.replica_events import (
 )
 from everstep.core.messages import (
     BETWEEN,
-    DONE,
+    LEFT_WITHOUT_ERROR,
     LOADING,
     MODEL,
     Activity,
@@ -260,10 +260,10 @@ def test_who_has_finished_says_its_last_step_with_its_goodbye() -> None:
     """Its last heartbeat may be half a second old: hundreds of steps."""
     replica = voting()
     replica.tell(VoteEnded(FIRST.id, True, FIRST.id, FIRST.id))
-    beat, goodbye = sent(replica.tell(Leave(DONE)))
+    beat, goodbye = sent(replica.tell(Leave(LEFT_WITHOUT_ERROR)))
     assert isinstance(beat, Heartbeat)
     assert beat.step == 1
-    assert goodbye == Goodbye(DONE, had_state=True)
+    assert goodbye == Goodbye(LEFT_WITHOUT_ERROR, had_state=True)
 
 
 @pytest.mark.parametrize("how", ["left out", "out of time"])

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from everstep.core.messages import DONE, Goodbye, Switch
+from everstep.core.messages import LEFT_WITHOUT_ERROR, Goodbye, Switch
 from tests.lighthouse.test_app import expect, get, lighthouse
 from tests.link.parties import Member
 from tests.support.etcd import free_ports
@@ -24,7 +24,7 @@ START_S = 60.0
 
 
 def leave(member: Member, url: str, job: str) -> None:
-    member.client.close(Goodbye(DONE))
+    member.client.close(Goodbye(LEFT_WITHOUT_ERROR))
 
     def has_left() -> bool:
         summary = json.loads(get(f"{url}/api/v1/status")[1])["jobs"][job]["summary"]

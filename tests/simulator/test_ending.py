@@ -17,7 +17,7 @@ from everstep.core.lighthouse.ending import Ending
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import Leave
-from everstep.core.messages import DONE
+from everstep.core.messages import LEFT_WITHOUT_ERROR
 from everstep.core.types import Quorum
 from tests.simulator.budgets import CLIMATES, Faults, Trigger
 from tests.simulator.checkers import Violation
@@ -52,7 +52,7 @@ class CountsByItself(Process):
         replica = self.replica
         if self.steps_made >= STEPS and not replica.has_left and replica.holds_state:
             self.finished_at = None if replica.wants_to_leave else replica.lineage
-            self._leave(Leave(DONE, has_finished=True))
+            self._leave(Leave(LEFT_WITHOUT_ERROR, has_finished=True))
 
     def _vote(self, quorum, must_be_no):
         if not self.replica._ends_with_job:

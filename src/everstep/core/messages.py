@@ -270,9 +270,9 @@ class Drain(msgspec.Struct, frozen=True, tag="drain"):
     """The member asks to leave at a step boundary."""
 
 
-# A Goodbye gives this reason when the script leaves and reports no error. The training need not be
-# finished then: the script may have called `Manager.shutdown`, for example.
-DONE = "done"
+# This is a reason in a Goodbye. The training need not be finished: the script may have called
+# `Manager.shutdown`, for example.
+LEFT_WITHOUT_ERROR = "done"
 
 
 class Goodbye(msgspec.Struct, frozen=True, tag="goodbye"):

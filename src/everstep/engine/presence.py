@@ -58,7 +58,7 @@ from everstep.core.member.replica_events import (
     TrainAlone,
 )
 from everstep.core.messages import (
-    DONE,
+    LEFT_WITHOUT_ERROR,
     Cause,
     Effect,
     Exit,
@@ -297,7 +297,7 @@ class Presence:
             self.steps_file.finish()
         try:
             if error is None:
-                self._leave(DONE)
+                self._leave(LEFT_WITHOUT_ERROR)
             elif isinstance(error, KeyboardInterrupt | ReplicasDiffer) or not is_failure(error):
                 # Ctrl-C, ReplicasDiffer and sys.exit(0) end the script on purpose. They are not
                 # reported as a failure of this group.

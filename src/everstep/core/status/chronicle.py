@@ -12,7 +12,7 @@ import enum
 
 import msgspec
 
-from everstep.core.messages import DONE, Cause
+from everstep.core.messages import LEFT_WITHOUT_ERROR, Cause
 from everstep.core.recovery import RecoveryOutcome
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import NAMES_MAX, BoundedDict
@@ -184,8 +184,8 @@ class Chronicle:
             case EventKind.JOB_ENDED:
                 for record in self.groups.values():
                     # The groups that were still there have finished. So has a group that left
-                    # earlier with the reason DONE, since it had reached the end of its script.
-                    if record.state not in _GONE_STATES or record.why == DONE:
+                    # earlier without an error, since it had reached the end of its script.
+                    if record.state not in _GONE_STATES or record.why == LEFT_WITHOUT_ERROR:
                         record.enter(GroupState.FINISHED, at)
             case kind if kind in _STATE_AFTER and event.replica_id:
                 self._record_of(event.replica_id).enter(_STATE_AFTER[kind], at, event.evidence)
