@@ -12,7 +12,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.integrations.trainer import SharedLoader
+from everstep.integrations.trainer import ReplicaGroupLoader
 from everstep.monitor import RankMonitorClient, RankMonitorClientError
 from everstep.monitor.beats import Beats
 from everstep.train import formats
@@ -121,7 +121,7 @@ def test_a_state_of_a_newer_release_is_refused_with_that_reason(name: str, tmp_p
 
 
 def test_a_trainers_position_of_a_newer_release_is_not_taken_for_a_bare_epoch() -> None:
-    loader = SharedLoader(es.Manager(), DataLoader(range(8), batch_size=2), seed=0)
+    loader = ReplicaGroupLoader(es.Manager(), DataLoader(range(8), batch_size=2), seed=0)
     newer = {"epoch": 1, formats.KEY: loader.position()[formats.KEY] + 1}
     with pytest.raises(es.ConfigError, match="a newer release of Everstep wrote it"):
         loader.restore_position(newer)

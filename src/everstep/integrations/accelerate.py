@@ -27,7 +27,7 @@ import torch
 
 from everstep.errors import ConfigError
 from everstep.integrations.trainer import (
-    SharedLoader,
+    ReplicaGroupLoader,
     announced_workers,
     make_manager,
     override_methods,
@@ -263,7 +263,7 @@ class _ReplicaGroup(Accelerated):
         self.manager.__exit__(None, None, None)
 
 
-class _TrainingLoader(SharedLoader):
+class _TrainingLoader(ReplicaGroupLoader):
     """The training data, as `accelerator.prepare(...)` returns it to the script."""
 
     # accelerate reads this to drop the samples that pad an epoch's last batch. We never pad.

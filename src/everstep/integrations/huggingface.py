@@ -26,7 +26,7 @@ from everstep.engine.live_state import Checkpoints
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.trainer import (
-    SharedLoader,
+    ReplicaGroupLoader,
     announced_workers,
     make_manager,
     override_methods,
@@ -84,7 +84,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def __init__(self, trainer: Any, manager: Manager) -> None:
         super().__init__(trainer.accelerator, manager)
         self._trainer = trainer
-        self._loader: SharedLoader | None = None
+        self._loader: ReplicaGroupLoader | None = None
         # The position in the data, from the checkpoint that the job resumes from.
         self._resume_position: dict[str, Any] | None = None
         self._has_opened_loggers = False
@@ -152,11 +152,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self._is_done = True
             return result
 
-    def get_train_dataloader(self, original: Callable[[], Any]) -> SharedLoader:
+    def get_train_dataloader(self, original: Callable[[], Any]) -> ReplicaGroupLoader:
         if self._loader is None:
             args = self._trainer.args
             seed = args.seed if args.data_seed is None else args.data_seed
-            self._loader = SharedLoader(self.manager, original(), seed=seed)
+            self._loader = ReplicaGroupLoader(self.manager, original(), seed=seed)
             if self._resume_position is not None:
                 self._loader.restore_position(self._resume_position)
         return self._loader
@@ -166,7 +166,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return loader
 
     def set_initial_training_values(
-        self, original: Callable[..., Any], args: Any, loader: SharedLoader
+        self, original: Callable[..., Any], args: Any, loader: ReplicaGroupLoader
     ) -> tuple[Any, ...]:
         """Return the trainer's plan for the run, with no limit on the length of an epoch.
 

@@ -28,7 +28,12 @@ import torch
 from everstep.core.commands import everstep_command
 from everstep.engine.live_state import Checkpoints
 from everstep.errors import ConfigError
-from everstep.integrations.trainer import SharedLoader, is_position, make_manager, write_on_main
+from everstep.integrations.trainer import (
+    ReplicaGroupLoader,
+    is_position,
+    make_manager,
+    write_on_main,
+)
 from everstep.monitor.client import RankMonitorClient
 from everstep.settings.worker_environment import Grouping, grouping, local_rank
 from everstep.train.ddp import DistributedDataParallel, reducer_of
@@ -84,7 +89,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._manager: Manager | None = None
         self._trainer: Any = None
         self._module: DistributedDataParallel | None = None
-        self._loader: SharedLoader | None = None
+        self._loader: ReplicaGroupLoader | None = None
         # The checkpoint that the job resumes from, until the loader's position is restored from it.
         self._checkpoint: dict[str, Any] = {}
         self._has_joined = False
@@ -213,7 +218,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
                 "Everstep divides a single training loader among the groups, and cannot replace "
                 "it later: give the Trainer only one, and do not reload it"
             )
-        self._loader = SharedLoader(self._manager, dataloader, seed=self._seed)
+        self._loader = ReplicaGroupLoader(self._manager, dataloader, seed=self._seed)
         if self._checkpoint:
             fit_loop_state = self._checkpoint["loops"]["fit_loop"]["state_dict"]
             loader_states = fit_loop_state.get("combined_loader")

@@ -99,11 +99,10 @@ def write_on_main(
         write_if(is_main=True)
 
 
-class SharedLoader:
+class ReplicaGroupLoader:
     """Replaces a trainer's DataLoader, and yields only this replica group's batches.
 
-    It is *shared* in that the groups divide the samples of one dataset among themselves. Each loop
-    over it is one epoch.
+    The groups divide the samples of one dataset among themselves. Each loop is one epoch.
     """
 
     def __init__(self, manager: Manager, loader: Any, *, seed: int) -> None:
@@ -216,5 +215,5 @@ class SharedLoader:
 
 
 def is_position(state: dict[str, Any]) -> bool:
-    """Return whether `SharedLoader.position` has made this state, in this or an earlier release."""
+    """Return whether `ReplicaGroupLoader.position` made this state, in this release or earlier."""
     return formats.KEY in state or "cursor" in state
