@@ -833,6 +833,14 @@ class Engine:
         self._main_rank.evaluation_ended(self.presence, evaluation.is_first_survivor())
         return total
 
+    def run_in_first_group(self, compute: Callable[[], Any]) -> torch.Tensor:
+        """Call `compute` in the lowest-ranked group, and return its numbers in all groups.
+
+        All groups call this together. If no result comes, each of the others calls `compute`.
+        """
+        # An evaluation gives its only batch to the first group, and the sum to all.
+        return self.evaluate([None], lambda _: compute(), runs_modules=False)
+
     def _settle(self) -> None:
         if not self._steps_to_sit_out:
             self.stepper.settle()

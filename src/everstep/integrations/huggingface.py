@@ -242,12 +242,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             if isinstance(value, (int, float))
         }
         if self._trainer.is_in_train and numbers:
-            # `evaluate` serves as a broadcast here. It gives the single dummy batch to the first
-            # group, and returns that group's result in all groups.
-            first_values = engine_of(self.manager).evaluate(
-                [None],
-                lambda _: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu"),
-                runs_modules=False,
+            first_values = engine_of(self.manager).run_in_first_group(
+                lambda: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu")
             )
             for (name, number), first_value in zip(
                 numbers.items(), first_values.tolist(), strict=True

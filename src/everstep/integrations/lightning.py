@@ -340,10 +340,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         if not self._has_joined:
             return decision
         assert self._manager is not None
-        # `evaluate` serves as a broadcast here. It gives the single dummy batch to the first group,
-        # and returns that group's result in all groups.
-        engine = engine_of(self._manager)
-        return bool(engine.evaluate([None], lambda _: float(decision), runs_modules=False))
+        return bool(engine_of(self._manager).run_in_first_group(lambda: float(decision)))
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the first group's value for a bool, and this group's own for anything else.

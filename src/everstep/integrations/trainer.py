@@ -86,15 +86,14 @@ def write_on_main(
                 write()
         return is_main
 
-    # `evaluate` divides batches among the groups. A single dummy batch goes to the first group, and
-    # the others wait for its result. If no result comes, every other group runs the batch itself.
-    # Only one of them may write, so the lambda checks whether its group is the first by then.
-    is_written = engine_of(manager).evaluate(
-        [None], lambda _: write_if(manager.participating_rank() == 0), runs_modules=False
+    # If the first group does not answer, every other group calls the lambda. Only one of them may
+    # write, so the lambda checks whether its group is the first by then.
+    is_written = engine_of(manager).run_in_first_group(
+        lambda: write_if(manager.participating_rank() == 0)
     )
     # Nobody has written if the first group has died and the lighthouse has not noticed yet, since
-    # `participating_rank` still counts the dead group. But `evaluate` has found that group dead,
-    # and has set `is_main` in the next group.
+    # `participating_rank` still counts the dead group. But `run_in_first_group` has found that
+    # group dead, and has set `is_main` in the next group.
     if not is_written and manager.is_main:
         write_if(is_main=True)
 
