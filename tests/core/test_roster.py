@@ -45,7 +45,7 @@ def test_a_new_link_knows_no_list() -> None:
 def test_a_peer_is_counted_on_to_keep_only_the_newest_lists() -> None:
     someone = peer("a", 1)
     for seq in range(1, LISTS_KNOWN_MAX + 2):
-        someone.known_lists[QuorumId(1, seq)] = None
+        someone.known_lists.add(QuorumId(1, seq))
     assert QuorumId(1, 1) not in someone.known_lists
     assert len(someone.known_lists) == LISTS_KNOWN_MAX
 

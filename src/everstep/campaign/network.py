@@ -21,8 +21,8 @@ class Hosts:
         # The host with the number N has the address 10.77.N.2, and reaches the router at 10.77.N.1.
         self._subnet_of = {name: number for number, name in enumerate(names)}
         self._made_namespaces: list[str] = []
-        # An ordered set of (sender, receiver).
-        self._blocked_paths: dict[tuple[str, str], None] = {}
+        # Each path is a sender and a receiver.
+        self._blocked_paths: list[tuple[str, str]] = []
 
     def __enter__(self) -> "Hosts":
         try:
@@ -48,7 +48,7 @@ class Hosts:
     def lose(self, sender: str, receiver: str) -> None:
         """From here on nothing that `sender` sends to `receiver` arrives."""
         if (sender, receiver) not in self._blocked_paths:
-            self._blocked_paths[sender, receiver] = None
+            self._blocked_paths.append((sender, receiver))
             self._blackhole_path("add", sender, receiver)
 
     def cut(self, these: Iterable[str], those: Iterable[str]) -> None:

@@ -47,6 +47,36 @@ class BoundedDict(dict[_Key, _Value]):
             del self[next(iter(self))]
 
 
+class OrderedSet(dict[_Key, None]):
+    """A set that keeps the order in which its items were added. They are the keys of a dict.
+
+    The order of a plain set of strings differs between processes, and the core is deterministic.
+    """
+
+    def __init__(self, items: Iterable[_Key] = ()) -> None:
+        super().__init__(dict.fromkeys(items))
+
+    def add(self, item: _Key) -> None:
+        """Add the item at the end. An item that is there already keeps its place."""
+        self[item] = None
+
+    def discard(self, item: _Key) -> None:
+        self.pop(item, None)
+
+
+class BoundedSet(OrderedSet[_Key]):
+    """An OrderedSet whose `add` drops the oldest item when there are more than `max_size`."""
+
+    def __init__(self, max_size: int) -> None:
+        super().__init__()
+        self._max_size = max_size
+
+    def add(self, item: _Key) -> None:
+        self[item] = None
+        if len(self) > self._max_size:
+            del self[next(iter(self))]
+
+
 class LocalProtocolError(Exception):
     """Everstep itself broke the protocol, which is a bug. Nothing was changed.
 

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Protocol
 
-from everstep.core.types import Lineage
+from everstep.core.types import Lineage, OrderedSet
 from everstep.engine.late_entries import LateEntries
 from everstep.engine.rank_exchange import RankExchange
 from everstep.errors import (
@@ -145,8 +145,8 @@ class LiveState:
         # The state that `load` was given. It is kept for late loads until the next vote.
         self._recovered: dict[str, object] = {}
         # These parts have yet to load `_recovered`: they were made or changed after the recovery.
-        # `load_late` loads them. The dict serves as an ordered set.
-        self._pending_loads: dict[str, None] = {}
+        # `load_late` loads them.
+        self._pending_loads: OrderedSet[str] = OrderedSet()
         # These parts were registered after the last `load`, and may have their initial values.
         self.new_parts: set[str] = set()
         self.checkpoints = Checkpoints()
@@ -236,7 +236,7 @@ class LiveState:
         self.is_from_checkpoint = is_from_checkpoint
         self._recovered = state
         self.new_parts.clear()
-        self._pending_loads = dict.fromkeys(self._parts)
+        self._pending_loads = OrderedSet(self._parts)
         self.load_late()
 
     def save_parts(self, names: Collection[str]) -> dict[str, object]:
@@ -266,7 +266,7 @@ class LiveState:
     def load_again(self, name: str) -> None:
         """Note that a part has changed, so that `load_late` loads its recovered state again."""
         if name in self._recovered:
-            self._pending_loads[name] = None
+            self._pending_loads.add(name)
 
     def load_late(self) -> None:
         """Give the recovered state to the parts that have not loaded it yet."""

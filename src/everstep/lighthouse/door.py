@@ -27,7 +27,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from everstep.core.failover.letters import Peer
-from everstep.core.types import host_and_port
+from everstep.core.types import OrderedSet, host_and_port
 from everstep.lighthouse.listener import BACKLOG, KEEPALIVE_TIMEOUT_S, Connection
 from everstep.link import letters
 from everstep.net.peer_auth import set_tcp_options
@@ -72,8 +72,8 @@ class Door:
         self._destination: Here | Peer | None = None
         # This is resolved, and replaced, whenever the destination changes.
         self._destination_changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        # One task for each connection that is not routed yet. The dict is a set, oldest first.
-        self._routing_tasks: dict[asyncio.Task[None], None] = {}
+        # One task for each connection that is not routed yet, the oldest first.
+        self._routing_tasks: OrderedSet[asyncio.Task[None]] = OrderedSet()
         # Maps the outgoing connection of each relay to the leader that it is connected to.
         self._relays: dict[_RelayEnd, Peer] = {}
 
@@ -113,10 +113,10 @@ class Door:
             del self._routing_tasks[oldest]
             oldest.cancel()
         task = asyncio.get_running_loop().create_task(self._route(connection))
-        self._routing_tasks[task] = None
+        self._routing_tasks.add(task)
 
         def forget(_: object) -> None:
-            self._routing_tasks.pop(task, None)
+            self._routing_tasks.discard(task)
             connection.close_unless_passed()
 
         task.add_done_callback(forget)

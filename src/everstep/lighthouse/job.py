@@ -32,6 +32,7 @@ from everstep.core.messages import (
     Waiting,
 )
 from everstep.core.status.events import JobEvent
+from everstep.core.types import OrderedSet
 from everstep.lighthouse.journal import AnyJournal
 from everstep.link.driver import Driver, Machine
 from everstep.link.server import LinkServer
@@ -123,8 +124,8 @@ class Job(Generic[MachineT]):
     ) -> None:
         self.job_id = job_id
         self.machine = machine
-        # The ids of the job's open links (connections). The dict serves as an ordered set.
-        self.open_links: dict[int, None] = {}
+        # The ids of the job's open links (connections).
+        self.open_links: OrderedSet[int] = OrderedSet()
         # The last record that is durable. Without a journal, each counts as durable at once.
         self.record: JournalRecord | None = None
         self._server = links

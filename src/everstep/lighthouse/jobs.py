@@ -288,8 +288,7 @@ class Jobs:
             self._server.close_link(link, "the lighthouse is about to load this job again")
             return
         self._job_of[link] = job
-        # `open_links` is a dict that serves as an ordered set.
-        job.open_links[link] = None
+        job.open_links.add(link)
 
     def message(self, link: int, message: ToLighthouse) -> None:
         job = self._job_of.get(link)
@@ -299,7 +298,7 @@ class Jobs:
     def closed(self, link: int, detail: str) -> None:
         job = self._job_of.pop(link, None)
         if job is not None:
-            job.open_links.pop(link, None)
+            job.open_links.discard(link)
             job.receive(LinkClosed(link, detail))
 
     def on_agent_event(self, job_id: str, event: LinkMessage | LinkClosed) -> None:

@@ -246,8 +246,7 @@ class RendezvousServer:
             self._close_link(link, rendezvous_or_refusal)
             return None
         rendezvous = self._rendezvous_of[link] = rendezvous_or_refusal
-        # `open_links` is a dict that serves as an ordered set.
-        rendezvous.open_links[link] = None
+        rendezvous.open_links.add(link)
         # The job sends news of failures (Incident) only to agents that have reported their workers.
         # We make up an empty report, so that an agent without workers gets that news too.
         self._pass_to_job(link, WorkersRunning(()))
@@ -268,7 +267,7 @@ class RendezvousServer:
             self._jobs.orders(job_id).book.gone(link)
         rendezvous = self._rendezvous_of.pop(link, None)
         if rendezvous is not None:
-            rendezvous.open_links.pop(link, None)
+            rendezvous.open_links.discard(link)
             rendezvous.receive(LinkClosed(link, detail))
 
     def _close_link(self, link: int, reason: str) -> None:

@@ -29,7 +29,7 @@ import msgspec
 
 from everstep.core.failover.council import NoAnswer
 from everstep.core.failover.letters import Letter
-from everstep.core.types import host_and_port
+from everstep.core.types import OrderedSet, host_and_port
 from everstep.link.dial import describe_error
 from everstep.net import frames
 from everstep.net.peer_auth import (
@@ -83,7 +83,7 @@ class Letters:
         self._deliver = deliver
         self._authenticated: set[_Connection] = set()
         # The incoming connections that are not authenticated yet. The oldest comes first.
-        self._handshaking: dict[_Connection, None] = {}
+        self._handshaking: OrderedSet[_Connection] = OrderedSet()
         # For each address, the connection on which its last letter arrived, whichever side opened
         # it. Letters to that address are sent on it.
         self._routes: dict[str, _Connection] = {}
@@ -94,8 +94,8 @@ class Letters:
         self.reasons: dict[str, str] = {}
         # The addresses at which something other than a failover agent of this job answers.
         self.foreign: set[str] = set()
-        # The local IP addresses that other agents have connected to. The dict is an ordered set.
-        self.own_hosts: dict[str, None] = {}
+        # The local IP addresses that other agents have connected to.
+        self.own_hosts: OrderedSet[str] = OrderedSet()
 
     def start(self) -> None:
         self._spawn(self._close_idle_connections())
@@ -179,7 +179,7 @@ class Letters:
     # ---- the listener
 
     async def _accept_and_read(self, connection: _Connection) -> None:
-        self._handshaking[connection] = None
+        self._handshaking.add(connection)
         if len(self._handshaking) > HANDSHAKES_MAX:
             oldest = next(iter(self._handshaking))
             oldest.writer.transport.abort()
@@ -191,7 +191,7 @@ class Letters:
             finally:
                 del self._handshaking[connection]
             local_host, *_ = connection.writer.get_extra_info("sockname") or ("",)
-            self.own_hosts[local_host] = None
+            self.own_hosts.add(local_host)
             await self._read(connection)
 
     async def _prove_to_caller(self, connection: _Connection) -> None:

@@ -24,7 +24,7 @@ from aiohttp import web
 
 from everstep.core.messages import Refused, ToLighthouse
 from everstep.core.rendezvous.node_messages import FromNode
-from everstep.core.types import RefusalCode, RemoteProtocolError
+from everstep.core.types import OrderedSet, RefusalCode, RemoteProtocolError
 from everstep.link import auth, codec
 from everstep.net import fork_guard
 from everstep.net.peer_auth import set_tcp_options
@@ -108,12 +108,11 @@ class LinkServer:
         self._doors = doors
         # The authenticated links, by number.
         self._links: dict[int, _Link] = {}
-        # All connections, including those that are not authenticated yet or are closing. This dict
-        # and `_handshakes` serve as ordered sets.
-        self._connections: dict[_Link, None] = {}
+        # All connections, including those that are not authenticated yet or are closing.
+        self._connections: OrderedSet[_Link] = OrderedSet()
         self._numbers = itertools.count(1)
         # The connections that are not authenticated yet, the oldest first.
-        self._handshakes: dict[_Link, None] = {}
+        self._handshakes: OrderedSet[_Link] = OrderedSet()
         self._unguard = fork_guard.guard(self._fds)
         self._is_closed = False
 
@@ -159,7 +158,7 @@ class LinkServer:
         if transport is None or self._is_closed:
             return websocket
         link = _Link(next(self._numbers), transport, request.remote or "?")
-        self._connections[link] = None
+        self._connections.add(link)
         try:
             outcome = await self._authenticate(link, websocket)
             if isinstance(outcome, Refused):
@@ -173,7 +172,7 @@ class LinkServer:
             while link.why_closed and (await websocket.receive()).type in _STILL_OPEN_TYPES:
                 pass
         finally:
-            self._connections.pop(link, None)
+            self._connections.discard(link)
             link.transport.abort()
         return websocket
 
@@ -212,7 +211,7 @@ class LinkServer:
         self, link: "_Link", websocket: web.WebSocketResponse
     ) -> auth.Answer | Refused | None:
         """Return the client's accepted Answer, a refusal, or None if the client disconnected."""
-        self._handshakes[link] = None
+        self._handshakes.add(link)
         if len(self._handshakes) > HANDSHAKES_MAX:
             oldest = next(iter(self._handshakes))
             del self._handshakes[oldest]
@@ -228,7 +227,7 @@ class LinkServer:
                 f"{error}: is this a client of the same release of everstep?",
             )
         finally:
-            self._handshakes.pop(link, None)
+            self._handshakes.discard(link)
 
     async def _shake_hands(
         self, link: "_Link", websocket: web.WebSocketResponse

@@ -38,7 +38,7 @@ from everstep.core.failover.raft import Outgoing, Raft
 from everstep.core.failover.search import Search
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.core.messages import JournalRecord
-from everstep.core.types import BoundedDict, host_and_port
+from everstep.core.types import BoundedDict, BoundedSet, OrderedSet, host_and_port
 
 # The interval at which an agent polls its leader. While the leader is silent, the agent polls every
 # address that it knows, at half this interval.
@@ -125,12 +125,12 @@ class Council:
         self._poll_at = now
         self._invite_at = now
         # More addresses to poll: those of unexpected senders, and of leaders that others named.
-        self._hinted_addresses: dict[str, None] = BoundedDict(HINTS_MAX)
+        self._hinted_addresses: BoundedSet[str] = BoundedSet(HINTS_MAX)
         # The addresses of past and present voters. They are polled while the leader is silent,
         # since an agent at one of them may have forced the lead.
         self._voter_addresses: tuple[str, ...] = ()
         # The job's endpoints are this agent's own, and those of the other agents of its council.
-        self._endpoints = dict.fromkeys(config.endpoints)
+        self._endpoints = OrderedSet(config.endpoints)
         # For each address at which another job has answered, the endpoints of that job.
         self.other_jobs: dict[str, tuple[str, ...]] = BoundedDict(OTHER_JOBS_MAX)
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
@@ -257,7 +257,7 @@ class Council:
             return out + self._on_view(letter, body, now)
         if is_for_another or letter.council != self.id:
             # This Raft message is not for our Raft. But its sender may know a council to join.
-            self._hinted_addresses[sender.address] = None
+            self._hinted_addresses.add(sender.address)
             return out
         self._attendance.heard(sender, now)
         could_change_voters = self.raft.may_change_voters
@@ -305,14 +305,14 @@ class Council:
         if view.leader == sender:
             self.raft.hear_leader(sender, view.term, now)
         elif view.leader is not None:
-            self._hinted_addresses[view.leader.address] = None
+            self._hinted_addresses.add(view.leader.address)
         if sender in self.voters:
             self._is_dead.setdefault(sender.id, False)
 
     def _note_endpoints(self, view: View) -> None:
         for endpoint in view.endpoints:
             if len(self._endpoints) < ENDPOINTS_MAX:
-                self._endpoints[endpoint] = None
+                self._endpoints.add(endpoint)
 
     def _track_other_jobs(self, view: View) -> None:
         if self._is_of_this_job(view):

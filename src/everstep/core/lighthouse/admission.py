@@ -242,8 +242,8 @@ class Admission:
             current = self._state.current
             is_current = current is not None and quorum_id == current.id
             if is_current or quorum_id in self._state.proposals:
-                # The process has this quorum's member list. `known_lists` is used as a set.
-                peer.known_lists[quorum_id] = None
+                # The process has this quorum's member list.
+                peer.known_lists.add(quorum_id)
             out += self._hello_with_state(peer, now)
         else:
             out += self._hello_without_state(peer, now)
@@ -340,14 +340,14 @@ class Admission:
                 Switch(state.current.id, full_list(state.current)), self._roster.links_of([member])
             )
             # The Switch carries the quorum's member list, so add it to the set of known ones.
-            peer.known_lists[state.current.id] = None
+            peer.known_lists.add(state.current.id)
             return [switch, *self._reconfigurer.resend_proposal(member)]
         # A group has at most one joiner, so this process replaces an earlier one.
         older = self._last_joiner_of.get(member.replica_id)
         if older is not None:
-            self._joiners.pop(older, None)
+            self._joiners.discard(older)
         self._last_joiner_of[member.replica_id] = member
-        self._joiners[member] = None
+        self._joiners.add(member)
         # The group's present process has no state, so nobody need wait for that group's state.
         state.note_gone(member.replica_id)
         out: list[Effect] = [of_member(EventKind.MEMBER_WAITING, member)]

@@ -46,7 +46,7 @@ from everstep.core.rendezvous.node_messages import (
     WorkersRunning,
 )
 from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.types import BoundedDict, MemberId
+from everstep.core.types import BoundedDict, BoundedSet, MemberId, OrderedSet
 
 # The maximum number of workers of one agent.
 WORKERS_MAX = 1024
@@ -105,9 +105,9 @@ class WorkerBook:
         self._finishers: frozenset[str] = frozenset()
         self._agents_at_finish: frozenset[int] = frozenset()
         # The links of agents that connected after the job's end, but before that run was over.
-        self._late_agents: dict[int, None] = BoundedDict(KEPT_MAX)
+        self._late_agents: BoundedSet[int] = BoundedSet(KEPT_MAX)
         # The groups that a Grant has left out at some time during the present run.
-        self.left_out: dict[str, None] = BoundedDict(KEPT_MAX)
+        self.left_out: BoundedSet[str] = BoundedSet(KEPT_MAX)
         # The job finished without these groups. A value starts as "". For a group without an agent
         # it becomes the nonce (the id) of the first process that connects.
         self._absent_at_finish: dict[str, str] = {}
@@ -120,7 +120,7 @@ class WorkerBook:
         """Note that the agent on this link runs exactly these workers."""
         if self._finishers and not self._is_finished_run_over:
             # An agent that connects before the finished run's agents have gone belongs to that run.
-            self._late_agents[link] = None
+            self._late_agents.add(link)
         self.agent_gone(link)
         self.workers_of[link] = workers
         self.agent_of.update(dict.fromkeys(workers, link))
@@ -137,7 +137,7 @@ class WorkerBook:
         There are none if the job was stopped or drained. No later process is then too late.
         """
         self._finishers = frozenset(finishers)
-        missing = self.left_out if self._finishers else {}
+        missing = self.left_out if self._finishers else ()
         self._absent_at_finish = {group: "" for group in missing if group not in self._finishers}
         self._late_restart_deadline = now + LATE_RESTART_S
         self.left_out.clear()
@@ -347,7 +347,7 @@ class Agents:
             self._roster.disconnect(peer.link)
         self._detector.forget(member)
         if member not in self._state.known_members:
-            self._joiners.pop(member, None)
+            self._joiners.discard(member)
             self._roster.forget(member)
         elif member in self._state.departed:
             # The member had said Goodbye, and then connected once more. It counts as having left,
@@ -378,7 +378,7 @@ class Agents:
         agents = [self._book.agent_of.get(worker) for worker in peer.hello.workers]
         if None in agents:
             return []
-        peer.unvouched = dict.fromkeys(peer.hello.workers)
+        peer.unvouched = OrderedSet(peer.hello.workers)
         pairs = zip(peer.hello.workers, agents, strict=True)
         return [
             SendToNodes(VouchFor(worker), (link,)) for worker, link in pairs if link is not None
@@ -424,7 +424,7 @@ class Agents:
         """Have agents kill the members that the last Grant left out, unless they have restarted."""
         out: list[Effect] = []
         for member, cause in self._state.left_out.items():
-            self._book.left_out[member.replica_id] = None
+            self._book.left_out.add(member.replica_id)
             peer = self._roster.of(member)
             if cause not in NOT_FENCED:
                 # The process may have said Hello under a new incarnation since, and must then be

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
-from everstep.core.types import BoundedDict, MemberId
+from everstep.core.types import BoundedDict, MemberId, OrderedSet
 
 # The probation after a pause lasts twice as long as the pause, and at least this long.
 PROBATION_S = 60.0
@@ -53,7 +53,7 @@ class BrokenPaths:
     def __init__(self, pause_s: float) -> None:
         self._pause_s = pause_s
         # The complaints since the last Grant. Each is a reporter and the peer that it cannot reach.
-        self._complaints: dict[tuple[MemberId, MemberId], None] = {}
+        self._complaints: OrderedSet[tuple[MemberId, MemberId]] = OrderedSet()
         # For each broken path, this is the step at which it was last reported.
         self._reported_at_step: dict[Pair, int] = {}
         # Each group's last pause, by replica_id.
@@ -62,7 +62,7 @@ class BrokenPaths:
     def complain(self, reporter: MemberId, peer: MemberId) -> None:
         """Note that `reporter` got no answer from `peer` in a collective of the current quorum."""
         if reporter.replica_id != peer.replica_id:
-            self._complaints[reporter, peer] = None
+            self._complaints.add((reporter, peer))
 
     def judge(
         self,

@@ -18,7 +18,15 @@ from collections.abc import Iterable
 import msgspec
 
 from everstep.core.messages import Cause
-from everstep.core.types import REPLICA_ID_CHARS_MAX, BoundedDict, Member, MemberId, Quorum
+from everstep.core.types import (
+    REPLICA_ID_CHARS_MAX,
+    BoundedDict,
+    BoundedSet,
+    Member,
+    MemberId,
+    OrderedSet,
+    Quorum,
+)
 
 KEPT_MAX = 100_000
 # A member that is left out for these causes has not failed.
@@ -31,11 +39,11 @@ class Ending:
     def __init__(self, failed: Iterable[str] = ()) -> None:
         """`failed` comes from the journal."""
         # The groups that have failed. When one of them joins, it counts as returned.
-        self.failed: dict[str, None] = BoundedDict(KEPT_MAX)
-        self.failed.update(dict.fromkeys(failed))
+        self.failed: BoundedSet[str] = BoundedSet(KEPT_MAX)
+        self.failed.update(OrderedSet(failed))
         # Maps each group that has finished its training to the incarnation that did so.
         self.finished: dict[str, MemberId] = BoundedDict(KEPT_MAX)
-        self._relieved: dict[MemberId, None] = BoundedDict(KEPT_MAX)
+        self._relieved: BoundedSet[MemberId] = BoundedSet(KEPT_MAX)
 
     def history_begins(self, founders: Iterable[MemberId]) -> None:
         """Forget all finishes, and the failures of `founders`, the members of a new first quorum.
@@ -43,13 +51,13 @@ class Ending:
         The founders all count from the same step, however often they were started.
         """
         for founder in founders:
-            self.failed.pop(founder.replica_id, None)
+            self.failed.discard(founder.replica_id)
         self.finished.clear()
         self._relieved.clear()
 
     def note_failure(self, group: str) -> None:
         if 0 < len(group) <= REPLICA_ID_CHARS_MAX:
-            self.failed[group] = None
+            self.failed.add(group)
 
     def note_left_out(self, member: MemberId, cause: Cause | None) -> None:
         """Note that a Grant leaves out a member that has not said Goodbye."""
@@ -59,7 +67,7 @@ class Ending:
 
     def note_goodbye(self, member: MemberId, *, has_finished: bool) -> None:
         """Note that a member leaves on purpose. If its group joins again, it has not "returned"."""
-        self.failed.pop(member.replica_id, None)
+        self.failed.discard(member.replica_id)
         self.finished.pop(member.replica_id, None)
         if has_finished:
             self.finished[member.replica_id] = member
@@ -86,7 +94,7 @@ class Ending:
             # All older members are done, or the loop would have stopped. The oldest member is never
             # relieved, even if it has returned: nobody older shows where the job ends.
             if older_count > 0 and member.has_returned:
-                self._relieved[member.id] = None
+                self._relieved.add(member.id)
             elif not self._is_done(member.id):
                 break
         return tuple(member for member in quorum.member_ids if member in self._relieved)

@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from everstep.core.messages import Cause
+from everstep.core.types import OrderedSet
 
 MemberT = TypeVar("MemberT", bound=Hashable)
 
@@ -58,7 +59,7 @@ class FailureDetector(Generic[MemberT]):
         self._deadlines: dict[MemberT, float] = {}
         # Only members whose links are closed have an entry.
         self._close_reasons: dict[MemberT, str] = {}
-        self._doubted: dict[MemberT, None] = {}
+        self._doubted: OrderedSet[MemberT] = OrderedSet()
         # An entry is a deadline, a running number that breaks ties, and a member. The deadline may
         # be stale, and `_deadlines` has the true one.
         self._heap: list[tuple[float, int, MemberT]] = []
@@ -69,7 +70,7 @@ class FailureDetector(Generic[MemberT]):
     def watch(self, member: MemberT, now: float) -> None:
         """Expect to hear from `member` from now on; its link is open."""
         self._close_reasons.pop(member, None)
-        self._doubted.pop(member, None)
+        self._doubted.discard(member)
         self._set_deadline(member, now + self._silence_s)
 
     def heard(self, member: MemberT, now: float) -> None:
@@ -82,7 +83,7 @@ class FailureDetector(Generic[MemberT]):
         elif member not in self._close_reasons:
             self._deadlines[member] = now + self._silence_s
             if self._doubted:
-                self._doubted.pop(member, None)
+                self._doubted.discard(member)
 
     def is_doubted(self, member: MemberT) -> bool:
         return member in self._doubted
@@ -113,7 +114,7 @@ class FailureDetector(Generic[MemberT]):
     def forget(self, member: MemberT) -> None:
         self._deadlines.pop(member, None)
         self._close_reasons.pop(member, None)
-        self._doubted.pop(member, None)
+        self._doubted.discard(member)
 
     def is_watched(self, member: MemberT) -> bool:
         return member in self._deadlines
@@ -136,7 +137,7 @@ class FailureDetector(Generic[MemberT]):
             is_open_and_trusted = member not in self._close_reasons and member not in self._doubted
             if now >= deadline and is_open_and_trusted and self._ask_before_s:
                 expired.append(Doubt(member))
-                self._doubted[member] = None
+                self._doubted.add(member)
                 # The caller gets the full `ask_before_s` to ask, even if this doubt comes late.
                 self._set_deadline(member, now + self._ask_before_s)
             elif now >= deadline:

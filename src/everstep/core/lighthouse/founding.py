@@ -13,7 +13,7 @@ from everstep.core.lighthouse import releases, way_out
 from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, Peer
 from everstep.core.messages import Cause, Effect, Log, Publish, Refused, Send, Switch, Waiting
 from everstep.core.status.events import EventKind, JobEvent, of_quorum
-from everstep.core.types import MemberId, RefusalCode, genesis
+from everstep.core.types import MemberId, OrderedSet, RefusalCode, genesis
 
 BROADCAST_INTERVAL_S = 1.0
 JOB_FINISHED = Refused(
@@ -152,7 +152,7 @@ class Founding:
         ):
             return []
         # The joiners' group names are collected only when first needed.
-        joining_groups: dict[str, None] = {}
+        joining_groups: OrderedSet[str] = OrderedSet()
         # Every member must either be alive without state, or be dead for certain. The loop returns
         # at the first member that is neither, since that one may still hold the state.
         stateless: list[MemberId] = []
@@ -169,7 +169,7 @@ class Founding:
             # The cause is LINK_CLOSED or SUPERSEDED. So the member's state counts as lost only if a
             # new process of its group waits to join.
             if not joining_groups:
-                joining_groups = {joiner.replica_id: None for joiner in self._joiners}
+                joining_groups = OrderedSet(joiner.replica_id for joiner in self._joiners)
             if member.replica_id not in joining_groups:
                 return []
         # The history is kept until some group is here that could go on without it.
@@ -210,7 +210,7 @@ class Founding:
         The members in `keep` become joiners if they are connected. All other members are evicted.
         """
         state = self._state
-        self._joiners.update(dict.fromkeys(filter(self._roster.is_connected, keep)))
+        self._joiners.update(OrderedSet(filter(self._roster.is_connected, keep)))
         for member in state.known_members:
             if member not in keep:
                 state.evict(member)

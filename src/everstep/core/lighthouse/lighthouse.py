@@ -48,7 +48,7 @@ from everstep.core.rendezvous.node_messages import FromAgent
 from everstep.core.status.books import Books
 from everstep.core.status.events import EventKind, JobEvent, of_member
 from everstep.core.status.overview import RecoveryBook, overview
-from everstep.core.types import MemberId, QuorumId, RefusalCode
+from everstep.core.types import MemberId, OrderedSet, QuorumId, RefusalCode
 
 
 class LinkMessage(msgspec.Struct, frozen=True):
@@ -127,7 +127,7 @@ class LighthouseMachine:
         # So until this time they get the text way_out.JUST_BEGUN instead.
         self._advice_withheld_until: float | None = None
         # The members that another member has ever named as the cause of a failed collective.
-        self._blamed_by_peers: dict[MemberId, None] = {}
+        self._blamed_by_peers: OrderedSet[MemberId] = OrderedSet()
         # Until this time, a group that has not sent Hello yet is assumed to be reading the state of
         # a member (donors.py).
         self._reader_expected_until = 0.0
@@ -390,7 +390,7 @@ class LighthouseMachine:
                 (peer.member,), Cause.WARMING_UP, message.detail, now
             )
         if message.peer is not None:
-            self._blamed_by_peers[message.peer] = None
+            self._blamed_by_peers.add(message.peer)
             # If the blamed member's link is closed too, it gets no more time to reconnect.
             self._detector.confirm(message.peer, now)
         cause = Cause.COLLECTIVE_FAILED
@@ -480,7 +480,7 @@ class LighthouseMachine:
             # The job is being stopped, or the node is being preempted: there is no time to wait.
             self._reconfigurer.successor_deadline = None
             return self._reconfigurer.propose(now)
-        state.leaving[member] = None
+        state.leaving.add(member)
         assert state.current is not None
         is_last = len(state.leaving) >= len(state.current.members)
         self._reconfigurer.successor_deadline = (
@@ -501,7 +501,7 @@ class LighthouseMachine:
         has_finished = message.has_finished and is_member and not is_being_drained
         state.ending.note_goodbye(peer.member, has_finished=has_finished)
         was_joiner = peer.member in self._joiners
-        self._joiners.pop(peer.member, None)
+        self._joiners.discard(peer.member)
         self._detector.forget(peer.member)
         out: list[Effect] = []
         # Skip the event for a peer that a proposal has removed: its MEMBER_LEFT was published when
@@ -588,7 +588,7 @@ class LighthouseMachine:
         self._ends_at = None
         out: list[Effect] = []
         members = state.current.member_ids if state.current is not None else ()
-        finishers = {m.replica_id: None for m in members if self._has_finished(m)}
+        finishers = OrderedSet(m.replica_id for m in members if self._has_finished(m))
         # Groups that finished before the others are not in `members`: a Grant has removed them.
         earlier_finishers = state.ending.finished
         self._workers.job_ended([*finishers, *earlier_finishers] if finishers else (), now)
@@ -608,7 +608,7 @@ class LighthouseMachine:
             if not self._roster.is_connected(member):
                 self._detector.forget(member)
         for member in waiting:
-            self._joiners.pop(member, None)
+            self._joiners.discard(member)
         ended_history = state.history
         # The state of every quorum that this history has issued is obsolete now.
         state.mark_obsolete(state.issued)
@@ -642,7 +642,7 @@ class LighthouseMachine:
         else:
             self._detector.forget(member)
             self._roster.forget(member)
-        self._joiners.pop(member, None)
+        self._joiners.discard(member)
         out = self._recoveries.gone(member, "its link to the lighthouse closed")
         # If the process was a joiner, the last members may have put off leaving for its sake. They
         # need not wait any longer.

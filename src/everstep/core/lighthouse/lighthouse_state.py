@@ -31,9 +31,11 @@ from everstep.core.messages import (
 )
 from everstep.core.types import (
     BoundedDict,
+    BoundedSet,
     FailureRound,
     Member,
     MemberId,
+    OrderedSet,
     Quorum,
     QuorumId,
     Report,
@@ -61,8 +63,8 @@ class Peer(msgspec.Struct):
     hello: Hello
     link: int | None
     # The process has the member lists of these quorums, or they are on their way to it.
-    known_lists: dict[QuorumId, None] = msgspec.field(
-        default_factory=lambda: BoundedDict(LISTS_KNOWN_MAX)
+    known_lists: BoundedSet[QuorumId] = msgspec.field(
+        default_factory=lambda: BoundedSet(LISTS_KNOWN_MAX)
     )
     heartbeat: Heartbeat = Heartbeat()
     heard_at: float = 0.0
@@ -73,7 +75,7 @@ class Peer(msgspec.Struct):
     # Such a group must not be proposed. Each Hello, Ready and heartbeat updates this flag.
     is_away: bool = False
     # The agents were asked whether these workers are alive (VouchFor), and have not confirmed it.
-    unvouched: dict[str, None] = {}
+    unvouched: OrderedSet[str] = msgspec.field(default_factory=OrderedSet)
     # The explanation last sent to a joiner that is kept out for its Everstep release (releases.py).
     kept_out_for: str = ""
     # The job trained on while this joiner was kept out, so the joiner's checkpoint may be outdated.
@@ -181,7 +183,7 @@ class Roster:
                     with_base.append(peer.link)
                 else:
                     without_base.append(peer.link)
-                peer.known_lists[new.id] = None
+                peer.known_lists.add(new.id)
         forms: list[tuple[MembersChange, tuple[int, ...]]] = []
         if with_base and base is not None:
             forms.append((members_diff(new, base), tuple(with_base)))
@@ -235,7 +237,7 @@ class OpenRound(msgspec.Struct):
     # A member that has not answered by this time becomes a suspect.
     deadline: float
     opened_at: float
-    unanswered: dict[MemberId, None]
+    unanswered: OrderedSet[MemberId]
     reports: dict[MemberId, Report] = {}
     # Why the round cannot be decided, as last sent to the members.
     why_undecided: str = ""
@@ -295,7 +297,7 @@ class JobState:
             link_grace_s=config.link_grace_s,
             ask_before_s=config.heartbeat_timeout_s / 2,
         )
-        self.joiners: dict[MemberId, None] = {}
+        self.joiners: OrderedSet[MemberId] = OrderedSet()
         # Any record may be out of date: somebody may have restored an old copy of the journal.
         may_be_old = record is not None or is_journal_damaged
         record = record or JournalRecord(
@@ -310,7 +312,7 @@ class JobState:
         # is set, and None otherwise.
         self.are_holders_unknown = is_journal_damaged or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
-        self.gone: dict[str, None] = BoundedDict(GONE_KEPT_MAX)
+        self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
         self.obsolete_branches = record.closed
         self.start_step = record.start_step  # the step at which the history began
         # This id names the record, and so stays the same when the lighthouse restarts.
@@ -355,7 +357,7 @@ class JobState:
         # These members were suspected for lack of progress. Their links still answer, so an answer
         # does not clear them. An entry outlasts the eviction, to tell the process why.
         self.stuck: dict[MemberId, Cause] = BoundedDict(STUCK_KEPT_MAX)
-        self.leaving: dict[MemberId, None] = {m: None for m in record.leaving if self.is_current(m)}
+        self.leaving = OrderedSet(m for m in record.leaving if self.is_current(m))
         # The value says whether the member held the state when it said Goodbye.
         self.departed: dict[MemberId, bool] = {}
         # agents.py deals with these members, and then empties this dict.
@@ -442,7 +444,7 @@ class JobState:
 
         The note lasts until the group enters a quorum, or sends a Hello with state.
         """
-        self.gone[group] = None
+        self.gone.add(group)
         self.stop_missing(group)
 
     def mark_obsolete(self, branch: Branch) -> None:
@@ -497,7 +499,7 @@ class JobState:
         """Make this quorum the current one. Its members hold the state, or are about to."""
         self.current = quorum
         for member in quorum.member_ids:
-            self.gone.pop(member.replica_id, None)
+            self.gone.discard(member.replica_id)
 
     def begin_epoch(self, epoch: int) -> None:
         """Issue ids of this later epoch from now on."""

@@ -24,7 +24,7 @@ import msgspec
 
 from everstep.core.hangs.learning import LearnedLimit
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Cause, Heartbeat
-from everstep.core.types import MemberId, Quorum
+from everstep.core.types import MemberId, OrderedSet, Quorum
 
 FACTOR = 10.0
 # Once a member's process has made this many steps, its times count towards the learned limit, and
@@ -77,10 +77,10 @@ class ProgressJudge:
         self._learned: LearnedLimit[MemberId] = LearnedLimit()
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
-        self._waiting: dict[MemberId, None] = {}
+        self._waiting: OrderedSet[MemberId] = OrderedSet()
         # A restarted group may count its loop from 0 again (`may_overrun`), and so wait in a step
         # after the job's last. These are the members of `_waiting` for which that is ruled out.
-        self._waiting_before_end: dict[MemberId, None] = {}
+        self._waiting_before_end: OrderedSet[MemberId] = OrderedSet()
         self._last_wait_began_at = 0.0
         # How long each member's last transfer of the state from other members took.
         self._recovery_s: dict[MemberId, float] = {}
@@ -91,15 +91,15 @@ class ProgressJudge:
         if beat.recovery is not None:
             self._recovery_s[member] = beat.recovery.seconds
         since = now - beat.activity_s
-        self._waiting_before_end.pop(member, None)
+        self._waiting_before_end.discard(member)
         if beat.activity is Activity.WAITING:
             self._laggards.pop(member, None)
-            self._waiting[member] = None
+            self._waiting.add(member)
             if not beat.may_overrun:
-                self._waiting_before_end[member] = None
+                self._waiting_before_end.add(member)
             self._last_wait_began_at = max(self._last_wait_began_at, since)
         else:
-            self._waiting.pop(member, None)
+            self._waiting.discard(member)
             laggard = self._laggards.get(member)
             # A member that is still in the same activity keeps its entry, and with it `is_probed`.
             has_not_moved = (
@@ -117,8 +117,8 @@ class ProgressJudge:
 
     def forget(self, member: MemberId) -> None:
         self._laggards.pop(member, None)
-        self._waiting.pop(member, None)
-        self._waiting_before_end.pop(member, None)
+        self._waiting.discard(member)
+        self._waiting_before_end.discard(member)
         self._recovery_s.pop(member, None)
         self._learned.forget(member)
 

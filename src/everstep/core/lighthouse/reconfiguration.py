@@ -46,6 +46,7 @@ from everstep.core.types import (
     FailureRound,
     Member,
     MemberId,
+    OrderedSet,
     Quorum,
     QuorumId,
     RefusalCode,
@@ -96,7 +97,7 @@ class Reconfigurer:
         The suspicion may still be cleared, until a Grant leaves the member out.
         """
         state = self._state
-        self._joiners.pop(member, None)
+        self._joiners.discard(member)
         if cause in KNOWN_DEAD and member in state.known_members:
             # The group certainly holds no state now. The lighthouse notes such a group as *gone*,
             # and does not wait for it.
@@ -112,7 +113,7 @@ class Reconfigurer:
             out += self._evict(member, "suspected while joining: " + detail)
         if state.round is not None:
             state.round.reports.pop(member, None)
-            state.round.unanswered.pop(member, None)
+            state.round.unanswered.discard(member)
             if state.is_current(member):
                 # The suspect may be alive. If it answers this Notice in time, it is cleared.
                 out += self._notice([member], cause, detail)
@@ -189,7 +190,7 @@ class Reconfigurer:
         assert state.current is not None
         state.failures += 1
         state.rounds_opened += 1
-        unanswered = {m: None for m in state.current.member_ids if m not in state.suspects}
+        unanswered = OrderedSet(m for m in state.current.member_ids if m not in state.suspects)
         state.round = OpenRound(
             id=FailureRound(state.epoch, state.rounds_opened),
             deadline=now + state.config.heartbeat_timeout_s,
@@ -246,11 +247,11 @@ class Reconfigurer:
             and self.note_adoption(report.quorum_id, out)
         ):
             out += self._restate_round()
-        state.round.unanswered.pop(member, None)
+        state.round.unanswered.discard(member)
         # After a network outage, the first member to answer must not get a Grant that evicts all
         # the others. So the round waits another heartbeat timeout for them.
         if silent:
-            state.round.unanswered |= dict.fromkeys(silent)
+            state.round.unanswered.update(OrderedSet(silent))
             state.round.deadline = now + state.config.heartbeat_timeout_s
             fields: dict[str, object] = {"round": str(state.round.id), "members": len(silent)}
             out.append(Log("all were silent; the others get as long to come back", fields))
@@ -263,9 +264,9 @@ class Reconfigurer:
         state.round.deadline = now + state.config.heartbeat_timeout_s
         out: list[Effect] = []
         # After a restart of the lighthouse, members still get their full timeout to reconnect.
-        still_expected = {
-            m: None for m in state.round.unanswered if now < state.return_deadlines.get(m, now)
-        }
+        still_expected = OrderedSet(
+            m for m in state.round.unanswered if now < state.return_deadlines.get(m, now)
+        )
         for member in [m for m in state.round.unanswered if m not in still_expected]:
             if member in state.suspects:
                 self._revise_cause(member, Cause.NO_READY)
@@ -286,7 +287,7 @@ class Reconfigurer:
         assert state.round is not None
         assert state.current is not None
         waiting_for = [m for m in state.current.member_ids if m not in state.round.reports]
-        state.round.unanswered = {m: None for m in waiting_for if m not in state.suspects}
+        state.round.unanswered = OrderedSet(m for m in waiting_for if m not in state.suspects)
         return self._notice(waiting_for, Cause.OUT_OF_STEP, "a round is open")
 
     def _others_if_all_silent(self, member: MemberId) -> list[MemberId]:
@@ -411,7 +412,7 @@ class Reconfigurer:
         out: list[Effect] = [Log("founding abandoned", {"quorum": str(state.current.id)})]
         for member in state.current.member_ids:
             if member in state.round.reports and self._roster.is_connected(member):
-                self._joiners[member] = None
+                self._joiners.add(member)
                 state.note_gone(member.replica_id)
             else:
                 out += self._evict(member, "the first quorum is formed again, without it")
@@ -434,7 +435,7 @@ class Reconfigurer:
             out += self._note_suspect(report.member, Cause.CONTRADICTORY, f"it reports {report}")
         survivors = tuple(m for m in survivors if m not in state.suspects)
         resolution = resolve([round_.reports[m] for m in survivors])
-        kept = dict.fromkeys(survivors)
+        kept = OrderedSet(survivors)
         left_out = [m for m in known if m not in kept]
         new = state.new_quorum({m.id: m for m in old.members if m.id in kept})
         state.current = new
@@ -451,7 +452,7 @@ class Reconfigurer:
             if member not in state.departed:
                 state.ending.note_left_out(member, suspects.get(member))
             state.departed.pop(member, None)
-            state.leaving.pop(member, None)
+            state.leaving.discard(member)
         out.append(state.persist())
         # Those who have the old member list get only the difference, and the others the whole list.
         for change, links in self._roster.split_by_known(new, old, survivors):
@@ -499,13 +500,13 @@ class Reconfigurer:
                 report is not None and not report.has_state and member not in suspects
             )
             if answered_without_state and self._roster.is_connected(member):
-                self._joiners[member] = None
+                self._joiners.add(member)
                 self._state.note_gone(member.replica_id)
             elif not old.is_member(member) and member in self._joiners and member not in suspects:
                 # This joiner was proposed but never switched in. It waits for the next proposal.
                 continue
             else:
-                self._joiners.pop(member, None)
+                self._joiners.discard(member)
                 evicted.append(member)
         self._state.left_out.update(
             (member, suspects[member]) for member in evicted if member in suspects
@@ -571,7 +572,7 @@ class Reconfigurer:
         for other in [q for q in state.proposals if q <= quorum_id]:
             del state.proposals[other]
         for member in new.member_ids:
-            self._joiners.pop(member, None)
+            self._joiners.discard(member)
         announcements: list[Effect] = [of_quorum(EventKind.QUORUM_CHANGED, new, old)]
         for member in [m for m in old.member_ids if not new.is_member(m)]:
             if member not in state.departed:
@@ -579,7 +580,7 @@ class Reconfigurer:
                 announcements.append(
                     of_member(EventKind.MEMBER_LEFT, member, quorum=old, evidence=why)
                 )
-            state.leaving.pop(member, None)
+            state.leaving.discard(member)
             state.suspects.pop(member, None)
             state.departed.pop(member, None)
             state.evict(member)

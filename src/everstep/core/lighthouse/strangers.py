@@ -106,7 +106,7 @@ class Strangers:
             self._advance_ids_past(hello)
             return None, out
         # `gone` has the groups that certainly hold no state, and this one does hold some.
-        state.gone.pop(hello.report.member.replica_id, None)
+        state.gone.discard(hello.report.member.replica_id)
         verdict = self._judge_state(hello, branch, now)
         self._advance_ids_past(hello)
         return verdict

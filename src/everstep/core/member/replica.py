@@ -112,6 +112,7 @@ from everstep.core.types import (
     LocalProtocolError,
     Member,
     MemberId,
+    OrderedSet,
     Phase,
     Quorum,
     QuorumId,
@@ -304,7 +305,7 @@ class Replica(ReplicaState):
         """Answer with Ready (L1). A member with state freezes; one without leaves its quorum."""
         if message.round < self.round:
             return []
-        self._suspects |= dict.fromkeys(message.victims)
+        self._suspects.update(OrderedSet(message.victims))
         out: list[Effect] = []
         if message.round > self.round:
             fields: dict[str, object] = {
@@ -863,7 +864,7 @@ class Replica(ReplicaState):
         peer = None
         if event.peer is not None and 0 <= event.peer < len(self.quorum.members):
             peer = self.quorum.members[event.peer].id
-            self._suspects[peer] = None
+            self._suspects.add(peer)
         fields: dict[str, object] = {
             "quorum": str(event.quorum_id),
             "peer": str(peer),

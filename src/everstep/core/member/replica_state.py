@@ -56,6 +56,7 @@ from everstep.core.types import (
     LineageEntry,
     LocalProtocolError,
     MemberId,
+    OrderedSet,
     Phase,
     Quorum,
     QuorumId,
@@ -191,9 +192,8 @@ class ReplicaState:
         self.is_frozen = False
         # When to report a failed collective to the lighthouse again, or None if none has failed.
         self._resend_failure_at: float | None = None
-        # The ordered set of the members that seem to be gone. A Hello names them, in case the
-        # lighthouse does not know.
-        self._suspects: dict[MemberId, None] = {}
+        # These members seem to be gone. A Hello names them, in case the lighthouse does not know.
+        self._suspects: OrderedSet[MemberId] = OrderedSet()
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None

@@ -16,6 +16,7 @@ for more nodes once `min_nodes` are here. All times are on the lighthouse's cloc
 import enum
 
 from everstep.core.rendezvous.node_messages import NodeSpec
+from everstep.core.types import OrderedSet
 
 # The last call lasts at least this long if a survivor is absent. That node's workers may still be
 # cleaning up, or its agent may be pausing before a restart.
@@ -38,29 +39,31 @@ class Barrier:
 
     def __init__(self) -> None:
         # These nodes wait, in the order in which they came.
-        self.arrived: dict[str, None] = {}
+        self.arrived: OrderedSet[str] = OrderedSet()
         # These are the survivors, with their ranks in the last round.
         self.previous_ranks: dict[str, int] = {}
         # These survivors have not come back yet.
-        self.absent: dict[str, None] = {}
+        self.absent: OrderedSet[str] = OrderedSet()
         # When the join timeout ends.
         self.fail_at: float | None = None
         self.last_call_ends_at: float | None = None
 
     def arrive(self, node_id: str) -> None:
-        self.arrived[node_id] = None
-        self.absent.pop(node_id, None)
+        self.arrived.add(node_id)
+        self.absent.discard(node_id)
 
     def remove(self, node_id: str) -> None:
         """Forget a node that is dead, has left, or was refused."""
-        self.arrived.pop(node_id, None)
-        self.absent.pop(node_id, None)
+        self.arrived.discard(node_id)
+        self.absent.discard(node_id)
         self.previous_ranks.pop(node_id, None)
 
     def reopen(self, previous_ranks: dict[str, int]) -> None:
         """Begin to wait for the next round, and expect these survivors back."""
         self.previous_ranks = dict(previous_ranks)
-        self.absent = {node_id: None for node_id in previous_ranks if node_id not in self.arrived}
+        self.absent = OrderedSet(
+            node_id for node_id in previous_ranks if node_id not in self.arrived
+        )
         self._drop_deadlines()
 
     def stop_waiting(self) -> None:

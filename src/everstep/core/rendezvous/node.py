@@ -38,7 +38,7 @@ from everstep.core.rendezvous.node_messages import (
     WorkersFailed,
     WorkersRunning,
 )
-from everstep.core.types import RendezvousRound
+from everstep.core.types import OrderedSet, RendezvousRound
 
 Report = RankReport | ExcludeNode | WorkersFailed
 
@@ -90,7 +90,7 @@ class NodeMachine:
         self.wish: SeatWish | None = None
 
         # These are resent on each new link.
-        self._running_workers: dict[str, None] = {}
+        self._running_workers: OrderedSet[str] = OrderedSet()
         self._ended_workers: collections.deque[WorkerEnded] = collections.deque(
             maxlen=ENDED_KEPT_MAX
         )
@@ -195,7 +195,7 @@ class NodeMachine:
     # ---- the node's workers; core/lighthouse/agents.py is the other side
 
     def worker_started(self, worker: str) -> list[FromNode]:
-        self._running_workers[worker] = None
+        self._running_workers.add(worker)
         return [WorkersRunning(tuple(self._running_workers))]
 
     def worker_ended(self, report: WorkerEnded) -> list[FromNode]:

@@ -452,8 +452,8 @@ class Rounds:
         if last.round.n == self._pre_restart_number:
             self._barrier.previous_ranks[node.spec.node_id] = last.rank
             if node.spec.node_id not in self._barrier.arrived:
-                # Expect the node back. `absent` is a dict that serves as an ordered set.
-                self._barrier.absent[node.spec.node_id] = None
+                # Expect the node back.
+                self._barrier.absent.add(node.spec.node_id)
 
     @property
     def are_all_back(self) -> bool:

@@ -142,8 +142,8 @@ class _Group(msgspec.Struct):
     start_number: int = 0
     started_at: float = 0.0
     nodes_in_round: int = 1
-    # The local ranks of the workers that still run. The dict is used as a set.
-    alive: dict[int, None] = {}
+    # The local ranks of the workers that still run.
+    alive: set[int] = set()
     # This many workers have failed before they were told to end.
     failures: int = 0
     # `steps` counts the steps that this start has committed, and `reached` is the job's step number
@@ -305,7 +305,7 @@ class RestartMachine:
         group.start_number += 1
         group.started_at = now
         group.nodes_in_round = joined.size
-        group.alive = dict.fromkeys(range(self._config.workers))
+        group.alive = set(range(self._config.workers))
         group.failures = 0
         group.tolerated_failure = ""
         group.steps = 0
@@ -331,7 +331,7 @@ class RestartMachine:
     def _on_worker_gone(self, group: _Group, gone: WorkerGone, now: float) -> list[RestartAction]:
         if gone.start_number != group.start_number or gone.local_rank not in group.alive:
             return []
-        del group.alive[gone.local_rank]
+        group.alive.remove(gone.local_rank)
         self._note_progress(group, gone, now)
         match group.stage:
             case GroupStage.STOPPING:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from everstep.core.status.explanation import exact_span
-from everstep.core.types import BoundedDict
+from everstep.core.types import BoundedDict, BoundedSet
 
 HOUR_S = 3600.0
 # A job that stands still, or a failed group that nobody restarts, is reported after this time.
@@ -118,7 +118,7 @@ class _Receiver:
 
     def __init__(self) -> None:
         self.last_sent_at: dict[AlarmCause, float] = {}
-        self.reported: dict[_Occurrence, None] = BoundedDict(ASKERS_MAX)
+        self.reported: BoundedSet[_Occurrence] = BoundedSet(ASKERS_MAX)
         self.askers: dict[str, _LastAsk] = BoundedDict(ASKERS_MAX)
 
 
@@ -153,7 +153,7 @@ class Alarms:
                 continue
             receiver.last_sent_at[alarm.cause] = at
             for occurrence in unreported:
-                receiver.reported[occurrence] = None
+                receiver.reported.add(occurrence)
             alarms.append(alarm)
         again_s = max(ASK_S, len(receiver.askers) / ASKS_PER_S)
         turn = _turn(receiver, ask, at, again_s)

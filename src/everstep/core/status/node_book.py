@@ -19,7 +19,7 @@ from everstep.core.messages import Heartbeat
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.restart_events import CODE_OK
 from everstep.core.status.node_news import Launched, NodeNews, Stall
-from everstep.core.types import BoundedDict
+from everstep.core.types import BoundedDict, BoundedSet, OrderedSet
 
 GROUPS_MAX = 10_000
 NODES_KEPT_MAX = 1000
@@ -47,12 +47,12 @@ class _Node:
 @dataclasses.dataclass
 class _Group:
     launched: Launched
-    # The keys are the open links of the group's agents.
-    links: dict[int, None] = dataclasses.field(default_factory=dict)
+    # These are the open links of the group's agents.
+    links: OrderedSet[int] = dataclasses.field(default_factory=OrderedSet)
     # How the group has ended, and the ids of the nodes that have reported its end.
     ended: NodeNews | None = None
-    ended_on: dict[str, None] = dataclasses.field(
-        default_factory=lambda: BoundedDict(NODES_KEPT_MAX)
+    ended_on: BoundedSet[str] = dataclasses.field(
+        default_factory=lambda: BoundedSet(NODES_KEPT_MAX)
     )
 
 
@@ -106,8 +106,8 @@ class NodeBook:
         self._nodes[link] = _Node(group, spec)
         # The group has an agent again, so forget how it may have ended, and keep only its links.
         known = self._groups.get(group)
-        self._groups[group] = _Group(launched, known.links if known is not None else {})
-        self._groups[group].links[link] = None
+        self._groups[group] = _Group(launched, known.links if known is not None else OrderedSet())
+        self._groups[group].links.add(link)
 
     def _begin_run(self, launched: Launched) -> None:
         self._first_launch = launched
@@ -138,7 +138,7 @@ class NodeBook:
         # because of that failure.
         if group.ended is None or group.ended.exit_code == CODE_OK:
             group.ended = NodeNews(exit_code=news.exit_code, why=news.why[:TEXT_CHARS_MAX])
-        group.ended_on[node.spec.node_id] = None
+        group.ended_on.add(node.spec.node_id)
         # `gone` clears `_ended_last`, so it must be called first.
         self.gone(link)
         self._ended_last = node.group
@@ -178,7 +178,7 @@ class NodeBook:
             return
         self._ended_last = None
         if node.group in self._groups:
-            self._groups[node.group].links.pop(link, None)
+            self._groups[node.group].links.discard(link)
 
     @property
     def _is_over(self) -> bool:
