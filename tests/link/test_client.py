@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -73,6 +74,20 @@ def test_a_listener_that_never_answers_does_not_hold_the_client_back_from_closin
     with listening() as (_, url), Party(url) as party:
         assert not party.client.wait_open(0.05)
         assert party.client.close(), "it had to be cut"
+
+
+def test_a_client_that_has_lost_its_link_closes_without_waiting_for_the_next() -> None:
+    with contextlib.ExitStack() as lighthouse:
+        server = lighthouse.enter_context(serving())
+        with Party(server.url) as party:
+            party.events.expect("open")
+            lighthouse.close()
+            party.events.expect("close")
+            with socket.create_server(("127.0.0.1", urlsplit(server.url).port)) as silent:
+                silent.settimeout(DEADLINE_S)
+                unanswered, _ = silent.accept()
+                with unanswered:
+                    assert party.client.close(), "it had to be cut"
 
 
 def test_a_link_that_is_cancelled_while_it_connects_leaves_no_task_behind() -> None:

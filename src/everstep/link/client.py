@@ -104,7 +104,7 @@ class LinkClient(Generic[MessageT]):
         self._decode = decode
         # The frames that wait to be sent. Each link has its own outbox, and None means no link.
         self._outbox: collections.deque[bytes] | None = None
-        # To end the open link, set the result of this future to the reason.
+        # To end the open link, set this future's result to the reason. It is None without a link.
         self._end_reason: asyncio.Future[str] | None = None
         self._has_ever_opened = False
         # True once the lighthouse has refused our protocol version. The client keeps trying.
@@ -422,6 +422,7 @@ class LinkClient(Generic[MessageT]):
 
     def _on_link_closed(self, detail: str) -> None:
         self._outbox = None
+        self._end_reason = None
         self._warn_of_loss_at = time.monotonic() + WARN_AFTER_S
         if not self._is_stopping and not self._last_message_was_refusal:
             self._log_no_link(detail)
