@@ -126,8 +126,8 @@ class LighthouseMachine:
         # after the lighthouse's start that would be premature, since the group may still connect.
         # So until this time they get the text way_out.JUST_BEGUN instead.
         self._advice_withheld_until: float | None = None
-        # The members that another member has ever named as the cause of a failed collective.
-        self._blamed_by_peers: OrderedSet[MemberId] = OrderedSet()
+        # For each member, the quorum in which a peer has last blamed it for a failed collective.
+        self._blamed_in: dict[MemberId, QuorumId] = {}
         # Until this time, a group that has not sent Hello yet is assumed to be reading the state of
         # a member (donors.py).
         self._reader_expected_until = 0.0
@@ -390,7 +390,8 @@ class LighthouseMachine:
                 (peer.member,), Cause.WARMING_UP, message.detail, now
             )
         if message.peer is not None:
-            self._blamed_by_peers.add(message.peer)
+            assert state.current is not None
+            self._blamed_in[message.peer] = state.current.id
             # If the blamed member's link is closed too, it gets no more time to reconnect.
             self._detector.confirm(message.peer, now)
         cause = Cause.COLLECTIVE_FAILED
@@ -403,6 +404,14 @@ class LighthouseMachine:
         return self._reconfigurer.open_round(
             (), cause, f"{peer.member}: {message.detail}{named}", now
         )
+
+    def _is_blamed(self, member: MemberId) -> bool:
+        """Return whether a peer has blamed the member for a failure of the current quorum.
+
+        An earlier quorum does not count, since the member has answered a round since then.
+        """
+        current = self._state.current
+        return current is not None and self._blamed_in.get(member) == current.id
 
     def _on_diverged(self, peer: Peer, message: Diverged, now: float) -> list[Effect]:
         """Publish that weights differ, and open a round if the sender is the member that deviates.
@@ -636,8 +645,7 @@ class LighthouseMachine:
                 self._detector.watch(member, now)
                 self._detector.link_closed(member, detail or "link closed without Goodbye", now)
                 # If a peer or an agent has seen the member fail too, it gets no time to reconnect.
-                is_blamed = member in self._blamed_by_peers
-                if is_blamed or self._agents.peer_if_ended(member) is not None:
+                if self._is_blamed(member) or self._agents.peer_if_ended(member) is not None:
                     self._detector.confirm(member, now)
         else:
             self._detector.forget(member)
