@@ -45,7 +45,7 @@ def picture(verdicts: dict[str, Verdict]) -> str:
         curve = [point for point in verdict.curve if point.at_s <= end_s]
         failures = [cost for cost in verdict.costs if cost.at_s <= end_s]
         steps = [(point.at_s / 60, float(point.step)) for point in curve]
-        # Everstep is drawn last, so that it lies on top.
+        # Reverse the order of the runs, so that Everstep's line is drawn last and lies on top.
         losses.insert(0, Line(_stairs(_smoothed(curve)), colour, failures=failures))
         progress.insert(0, Line(_stairs(steps), colour, failures=failures))
     panels = [("Training loss", "minutes", losses), ("Steps made", "minutes", progress)]

@@ -256,8 +256,9 @@ def _digest(parameters: "list[torch.Tensor]") -> str:
     sums = []
     for parameter in parameters:
         # Of a DTensor, take this rank's shard.
-        local = getattr(parameter, "to_local", parameter.detach)().detach()
-        bits = local.flatten().view(integer_by_size.get(local.element_size(), torch.int64))
+        local = parameter.to_local() if hasattr(parameter, "to_local") else parameter
+        integer = integer_by_size.get(local.element_size(), torch.int64)
+        bits = local.detach().flatten().view(integer)
         sums.append(int(bits.sum(dtype=bits.dtype)))
     return xxhash.xxh3_64_hexdigest(repr(sums).encode())
 

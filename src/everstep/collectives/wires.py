@@ -237,8 +237,8 @@ class Wires:
         for round_ in range(self.rounds):
             # The receiver has the content of 2**round_ members already, and is sent no more than
             # it lacks. With five members it has four contents before the last round, and gets one.
-            members_lacking = self.membership.size - (1 << round_)
-            self._send(round_, minima, content[: bytes_per_member * members_lacking])
+            contents_missing = self.membership.size - (1 << round_)
+            self._send(round_, minima, content[: bytes_per_member * contents_missing])
             peer_minima, peer_content = self._receive(round_, is_patient=is_patient)
             minima = list(map(min, minima, peer_minima))
             content += peer_content

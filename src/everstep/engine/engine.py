@@ -70,9 +70,7 @@ PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
 SIT_OUT_STEPS_MAX = STEPS_KEPT
 # An average is reduced as a sum, and divided afterwards.
 _REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "max": ReduceOp.MAX}
-# A sentinel for `_first_zero_grad`, set if the script makes a step before its first `zero_grad()`.
-# In such a script, `zero_grad()` follows `step()` and must not begin a step. The sentinel ensures
-# that, since it equals no line of the script (see `Engine.zero_gradients`).
+# `Engine._first_zero_grad` has this value if the script has made a step before any `zero_grad()`.
 _AFTER_A_STEP = "after a step"
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
 _SITS_OUT = "this group joins the others when its next iteration begins"
@@ -510,6 +508,7 @@ class Engine:
         average of the weights. If the next step began at that `zero_grad()`, a joiner would get the
         average without the update. So that step begins later, with its forward pass at the latest.
         """
+        # If a step came first, `_first_zero_grad` stays _AFTER_A_STEP, which equals no `place`.
         self._first_zero_grad = self._first_zero_grad or place
         if self._first_zero_grad == place:
             self._begin_unless_entrance_follows()
@@ -716,7 +715,8 @@ class Engine:
     def _vote(self, objection: str) -> StepResult:
         decision = self.stepper.decide(lambda: objection or self._find_objection())
         if decision.is_left_out:
-            # Sit out the rest of the iteration. If no step remains, `decide` resets the count.
+            # Sit out the rest of the iteration. If this step was the iteration's last, `decide`
+            # sets the count back to 0 at once.
             self._steps_to_sit_out = SIT_OUT_STEPS_MAX
         return decision
 

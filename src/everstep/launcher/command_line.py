@@ -117,6 +117,7 @@ class _Parser(argparse.ArgumentParser):
             ]
             if nearest:
                 message += f"; did you mean {', '.join(nearest)}?"
+        # argparse calls the script "training_script", but the usage line calls it "SCRIPT".
         super().error(message.replace(SCRIPT, "SCRIPT"))
 
 
@@ -139,7 +140,7 @@ def explanation(key: str) -> str:
     name = spelling.key(key.removeprefix("--"))
     if name not in known and f"ft_{name}" in known:
         name = f"ft_{name}"
-    check_key("", name, known)
+    check_key(prefix="", key=name, known=known)
     option = known[name]
     lines = [_entry(option, in_full=True)]
     if not option.has_effect:

@@ -13,9 +13,9 @@ The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
                               exits, since the agent no longer needs it.
     STARTED   to the agent    The script is about to begin.
     IMPORTED  to the agent    The script is importing torch. The message names the environment
-                              variables that the script has changed so far. A standby imports torch
-                              before the script can change any variable. So the agent uses these
-                              names to decide whether the next start may use a standby.
+                              variables that the script has changed so far. If one of them may
+                              affect the import, the next start uses no standby: a standby imports
+                              torch before the script has set the variable.
     PROBLEM   to the agent    The script or program could not be run. The message says why.
 """
 
@@ -267,8 +267,8 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
                 set_first_path(os.path.dirname(os.path.realpath(target)))
                 code = _compile_script(target, namespace)
     except BaseException as error:
-        write_error(error, None)
-        _show_with_traceback(error, None)
+        write_error(error, trace=None)
+        _show_with_traceback(error, script_traceback=None)
         raise
 
     # Do not move `exec` or `run_module_as_main` into a helper. The script's frames must directly

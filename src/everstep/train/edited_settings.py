@@ -59,7 +59,7 @@ class EditedSettings:
     def warn_of_unused(self, current: Mapping[str, str], *, is_from_checkpoint: bool) -> None:
         """Warn of edited settings that the loaded state overrides with the values in `current`."""
         # State from an earlier release has no initial settings, so every setting counts as edited
-        # and the warning may be false. A resume warns anyway, but a join of a running job does not.
+        # and the warning may be false. We accept that risk at a resume, but not at a join.
         if not self._initial_job_settings and not is_from_checkpoint:
             return
         unused = []

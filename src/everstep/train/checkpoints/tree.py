@@ -141,17 +141,18 @@ class StateCopy:
         nodes = tuple(
             TensorNode(
                 self._names[path],
-                number,
+                region,
                 local.shard.dtype,
                 local.shard.sizes,
                 local.strides,
             )
-            for number, (path, local) in enumerate(self._tensors.items())
+            for region, (path, local) in enumerate(self._tensors.items())
         )
-        sizes = tuple(math.prod(node.shape) * DTYPES[node.dtype].itemsize for node in nodes)
-        return manifests.encode(
-            Manifest(manifests.FORMAT, VERSION, manifests.CHUNK_BYTES_MAX, sizes, nodes, self._tree)
+        region_bytes = tuple(math.prod(node.shape) * DTYPES[node.dtype].itemsize for node in nodes)
+        manifest = Manifest(
+            manifests.FORMAT, VERSION, manifests.CHUNK_BYTES_MAX, region_bytes, nodes, self._tree
         )
+        return manifests.encode(manifest)
 
 
 def _on_host(tensor: torch.Tensor) -> torch.Tensor:
