@@ -261,8 +261,9 @@ class RendezvousServer:
 
     def closed(self, link: int, detail: str) -> None:
         job_id = self._job_of.pop(link, None)
-        # A link has a report exactly if `_register` has made it known to the job and to `book`.
-        if self._worker_reports.pop(link, None) is not None and job_id is not None:
+        # A link has a report only after `_register`, which always makes one.
+        was_registered = self._worker_reports.pop(link, None) is not None
+        if was_registered and job_id is not None:
             self._jobs.on_agent_event(job_id, LinkClosed(link))
             self._jobs.orders(job_id).book.gone(link)
         rendezvous = self._rendezvous_of.pop(link, None)

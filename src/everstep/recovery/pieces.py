@@ -308,7 +308,7 @@ class Pieces(Arrival):
         return sorted(filter(self.is_bulk, range(self.chunk_count)), key=self._bundle_of)
 
     def fetched_that_count_as_done(self) -> set[int]:
-        """Return the fetched chunks that the next step skips: normally those of complete bundles.
+        """Return the fetched chunks that the next fetch skips: normally those of complete bundles.
 
         A *bundle* is a chunk of a weight, together with the chunks at the same offset in its
         optimizer state. If only some of them have arrived, the next update may make them wrong

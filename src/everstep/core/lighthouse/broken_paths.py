@@ -86,7 +86,9 @@ class BrokenPaths:
         # An earlier complaint is forgotten once two steps have been committed since. One step does
         # not show that the path works: its reductions may have finished before the path broke.
         still_broken = {
-            pair: since for pair, since in self._reported_at_step.items() if step <= since + 1
+            pair: reported_step
+            for pair, reported_step in self._reported_at_step.items()
+            if step - reported_step < 2
         }
         self._reported_at_step = still_broken | {_pair(*ends): step for ends in complaints}
         # A complaint counts if it is the second about its path, or if one end is on probation.
@@ -98,21 +100,8 @@ class BrokenPaths:
         # Leave out one member at a time, until each of these complaints has lost one of its ends.
         left_out: dict[MemberId, str] = {}
         while confirmed:
-            # At equal `dispensability`, the member with the most broken paths is left out first. If
-            # A is cut off from B, C and D, then A must go, and not the other three. Further ties go
-            # against a member on probation, then against the one that started last.
-            broken_paths_of = collections.Counter(
-                name for pair in self._reported_at_step for name in pair
-            )
-            member = max(
-                (member for ends in confirmed for member in ends),
-                key=lambda m: (
-                    dispensability(m),
-                    broken_paths_of[m.replica_id],
-                    self._is_on_probation(m, now),
-                    m.incarnation,
-                ),
-            )
+            candidates = [member for ends in confirmed for member in ends]
+            member = self._most_dispensable(candidates, dispensability, now)
             first, second = next(ends for ends in confirmed if member in ends)
             other = second if first == member else first
             left_out[member] = self._leave_out(member, other, now)
@@ -136,6 +125,28 @@ class BrokenPaths:
     def next_deadline(self) -> float | None:
         return min(
             (pause.until for pause in self._pauses.values() if not pause.is_over), default=None
+        )
+
+    def _most_dispensable(
+        self, candidates: list[MemberId], dispensability: Callable[[MemberId], int], now: float
+    ) -> MemberId:
+        """Return the candidate to leave out first.
+
+        At equal `dispensability`, that is the member with the most broken paths. If A is cut off
+        from B, C and D, then A must go, and not the other three. Further ties go against a member
+        on probation, then against the one that started last.
+        """
+        broken_paths_of = collections.Counter(
+            name for pair in self._reported_at_step for name in pair
+        )
+        return max(
+            candidates,
+            key=lambda member: (
+                dispensability(member),
+                broken_paths_of[member.replica_id],
+                self._is_on_probation(member, now),
+                member.incarnation,
+            ),
         )
 
     def _is_on_probation(self, member: MemberId, now: float) -> bool:

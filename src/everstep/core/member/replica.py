@@ -202,7 +202,7 @@ class Replica(ReplicaState):
         if self._resend_failure_at is not None and now >= self._resend_failure_at:
             self._resend_failure_at = now + FAILED_AGAIN_S
             if self.quorum is not None:
-                out += self._send(Failed(self.quorum.id, None, "still waiting for a decision"))
+                out += self._send(Failed(self.quorum.id, detail="still waiting for a decision"))
         if self._may_be_late and now >= self._check_lateness_at:
             out += self._step_aside_if_late(now)
         if self._leave_deadline is not None and now >= self._leave_deadline and not self.has_left:
@@ -401,14 +401,14 @@ class Replica(ReplicaState):
             # quorum, and the others may be past the barrier. So it asks for a failure round, which
             # gives them all a new quorum.
             return self._send(
-                Failed(next_quorum.id, None, "it had left this quorum while its link was down")
+                Failed(next_quorum.id, detail="it had left this quorum while its link was down")
             )
         # A group that is away must not enter, but the others already count on it. So it asks for a
         # round that leaves it out. It does enter a quorum that begins a new history (`founding`).
         if self.is_away and switch.founding is None:
             self._left_quorum = next_quorum.id
             why = "it was invited while it was away"
-            return self._send(Failed(next_quorum.id, None, why, steps_aside=True))
+            return self._send(Failed(next_quorum.id, detail=why, steps_aside=True))
         out: list[Effect] = self._leave_quorum()
         if switch.founding is not None:
             # A new history begins, so this member's failures to join the old one no longer count.
@@ -484,7 +484,8 @@ class Replica(ReplicaState):
     def _drop_state(self) -> None:
         """Give up the state, which no longer counts. The member will fetch the others' state."""
         if self.lineage is not None:
-            # The script must still get the units that were counted (see `ReplicaState.given_in`).
+            # Keep the count of units. A slower rank of this group must still hand those units to
+            # its script, since the other ranks may wait for that script (`ReplicaState.given_in`).
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
             # The tensors of a member that was whole still hold its state, which is now outdated.
             self._has_older_state = not self.is_partial
@@ -541,7 +542,7 @@ class Replica(ReplicaState):
                 "stepped aside", fields, setback=setback, detail=detail, stays_out=stays_out
             ),
             *self._send(self.heartbeat(now)),
-            *self._send(Failed(self.quorum.id, None, detail, steps_aside=True)),
+            *self._send(Failed(self.quorum.id, detail=detail, steps_aside=True)),
         ]
 
     def _give_up_place(self) -> list[Effect]:

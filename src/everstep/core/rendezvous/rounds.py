@@ -218,6 +218,8 @@ class Rounds:
 
     def announce_waiting(self) -> list[Effect]:
         """Notify the round's nodes when the first new node waits, and when none is left."""
+        if self.stage is not Stage.COMPLETE:
+            return []
         count = self._waiting_count()
         is_anybody_waiting = count > 0
         was_anybody_waiting = self._announced_waiting > 0
@@ -234,9 +236,6 @@ class Rounds:
 
     def _waiting_count(self) -> int:
         """Return how many of the waiting nodes the next round has room for. The rest are spares."""
-        if self.stage is not Stage.COMPLETE:
-            # Report no change, so that `announce_waiting` sends nothing until a round is complete.
-            return self._announced_waiting
         room = max(0, self._shared_spec.max_nodes - self.size)
         return min(len(self._barrier.arrived), room)
 
