@@ -219,6 +219,7 @@ class Holdings:
         """
         if not held.looks_like_copies:
             return held.declared or Holding.UNCLEAR
+        # Copies can run as separate replica groups, so the agent may restart the workers here.
         self.ask_for_groups()
         siblings = copies.siblings
         shapes = siblings.gather(_digest_of_shapes([held.module]))
@@ -239,8 +240,8 @@ class Holdings:
     def _make_equal(self, held: _Held, copies: Copies) -> None:
         """Give all ranks the weights of rank 0, and its buffers if those are shared.
 
-        If the weights differed, rank 0's optimizer state is broadcast too: a checkpoint whose
-        weights differ between the ranks also has different momentum on each rank.
+        If the weights differed, rank 0's optimizer state is broadcast too. The ranks may have
+        loaded different checkpoints, and then their momentum differs as well.
         """
         if held.shares_buffers:
             copies.share([place.tensor() for place in buffers_of(held.module)])

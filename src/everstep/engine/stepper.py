@@ -457,9 +457,11 @@ class Stepper:
         If nothing is turned off, this returns.
         """
         # This member's operation is *needed* unless it is an optional reduction.
-        is_needed = int(not self._journal.awaits_optional)
-        is_first_difference = self.along.is_partial and not self.along.has_differed
-        numbers = [is_needed, int(not is_first_difference), *extremes(self._attempt.own_reductions)]
+        is_needed = not self._journal.awaits_optional
+        # A whole member says True, so that the answer depends on the partial members alone.
+        has_differed_before = self.along.has_differed if self.along.is_partial else True
+        flags = [int(is_needed), int(has_differed_before)]
+        numbers = [*flags, *extremes(self._attempt.own_reductions)]
         # `least` returns each number's minimum over all members, so a flag stays 1 only if all set
         # it. `extremes(n)` is (n, -n). The minima of those two give the lowest and the highest n,
         # and `are_equal` compares them.
@@ -507,22 +509,27 @@ class Stepper:
         return since
 
     def _issue(self, quorum: Quorum) -> None:
-        self._journal.issue_pending(*self.along.without_partial_members(quorum))
+        self._issue_among_whole_members(quorum)
         # If issuing raises, the thread stays marked as WAITING on purpose. The time accounting uses
         # that mark to compute how long the failure went undetected.
         self._timekeeper.mark(Activity.COMPUTING)
+
+    def _issue_among_whole_members(self, quorum: Quorum) -> None:
+        group, whole_quorum = self.along.without_partial_members(quorum)
+        self._journal.issue_pending(group, whole_quorum)
 
     def _reduce(self, quorum: Quorum) -> None:
         """Wait for the step's next unit, and report it to the machine.
 
         The script gets the results once the machine has counted the unit as complete.
         """
-        self._journal.issue_pending(*self.along.without_partial_members(quorum))
+        self._issue_among_whole_members(quorum)
         if self._attempt.headers:
             # The digest is computed now, while the other members' gradients are on their way.
             self._attempt.weights = self._attempt.weights or self._weights_digest()
         self._journal.wait_next()
-        self._presence.feed(UnitReduced(quorum.id, self._journal.given))
+        # Units are numbered from 0. If the script has been given 2, the one just reduced is unit 2.
+        self._presence.feed(UnitReduced(quorum.id, unit=self._journal.given))
         with self._presence.changed:
             units_due = self._units_to_hand_over()
         self._journal.hand_over(units_due)

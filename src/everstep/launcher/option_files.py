@@ -51,9 +51,10 @@ def config_file(path: str) -> dict[str, Written]:
             "TOML only if its name ends with .toml"
         )
     options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
+    section_entry = {key: value for key, value in table.items() if spelling.key(key) == SECTION}
     # A `--config` file may have the section `fault_tolerance` only at its top level. But
     # `_find_section` searches at any depth, so pass it nothing but that top-level entry.
-    section = _find_section({key: table[key] for key in table if key not in options})
+    section = _find_section(section_entry)
     known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
     in_section = {} if section is None else _section_values(section, where)
     return in_section | _table_values(options, where, prefix="", known=known - {"config"})

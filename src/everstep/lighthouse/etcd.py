@@ -379,10 +379,9 @@ class EtcdState:
         """Renew the lease. Raises OSError if that fails, and then the lease may have expired."""
         requested_at = _now()
         answer = self._etcd.call("lease/keepalive", {"ID": self._lease})
-        if not self.leads or int(answer.get("result", {}).get("TTL", "0")) <= 0:
-            # A TTL of 0 means that the lease has expired in etcd. An answer that comes after our
-            # own deadline also ends the lead, even if etcd has renewed the lease. `leads` has been
-            # False since that deadline, so this lighthouse may have dropped messages.
+        # `leads` is False if the answer has come after our own deadline. That ends the lead even if
+        # etcd has renewed the lease, since this lighthouse may have dropped messages meanwhile.
+        if not self.leads or _has_expired_in_etcd(answer):
             self._stopped.set()
             raise OSError("its lease had expired")
         self._lease_deadline = requested_at + LEASE_S
@@ -452,6 +451,11 @@ def _single_key(found: dict[str, Any]) -> dict[str, Any]:
     """Return the single key that a range request has found, or {} if it found none."""
     kvs: list[dict[str, Any]] = found.get("kvs", [])
     return kvs[0] if kvs else {}
+
+
+def _has_expired_in_etcd(renewal: dict[str, Any]) -> bool:
+    """Return whether etcd's answer to a renewal says that the lease has no time left."""
+    return int(renewal.get("result", {}).get("TTL", "0")) <= 0
 
 
 def _base64(text: str) -> str:

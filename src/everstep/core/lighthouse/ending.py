@@ -77,8 +77,9 @@ class Ending:
         return msgspec.structs.replace(member, has_returned=member.id.replica_id in self.failed)
 
     def relieved_in(self, quorum: Quorum) -> tuple[MemberId, ...]:
-        """Return the returned members whose older members have all finished, or are relieved.
+        """Return the members of `quorum` that are relieved.
 
+        A returned member is relieved once each older member has finished or is itself relieved.
         Suppose that A and B have trained from the start, and C has returned. C is relieved once
         both A and B have finished. No step commits without every member, so A and B have finished
         after the same step, which is the job's last.
