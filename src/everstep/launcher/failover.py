@@ -162,13 +162,13 @@ class Access:
         others = (*found, *endpoints, *known.voters, *scheduled)
         deadline = time.monotonic() + settings.rendezvous.connect_timeout
         warn_at = time.monotonic() + WARN_AFTER_S
+        has_warned = False
         while (address := own_address(settings, port, others)) is None:
             why = "its name is unknown, or no route leads there"
             if time.monotonic() >= deadline:
                 raise _unreachable(settings, why)
-            if time.monotonic() >= warn_at:
-                # Warn only once: at `deadline` the loop raises instead of warning again.
-                warn_at = deadline
+            if time.monotonic() >= warn_at and not has_warned:
+                has_warned = True
                 _warn_of_waiting(settings, why, deadline)
             time.sleep(RESOLVE_RETRY_S)
         endpoint_index = endpoints.index(port.endpoint) if port.endpoint is not None else None

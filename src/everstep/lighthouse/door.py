@@ -162,7 +162,7 @@ class Door:
         """
         changed = self._destination_changed
         # `upstream` is the connection to the leader. Once it is open, it is paired with the client.
-        upstream = _RelayEnd(lambda: self._relays.pop(upstream, None))
+        upstream = _RelayEnd(on_lost=lambda: self._relays.pop(upstream, None))
         connecting = asyncio.ensure_future(
             asyncio.get_running_loop().create_connection(
                 lambda: upstream, *host_and_port(leader.address)

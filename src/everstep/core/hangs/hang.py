@@ -331,8 +331,11 @@ class HangJudge:
 
     def _heartbeat_since(self, view: View) -> float | None:
         """Return the start of the heartbeat timeout, or None if it is not running (R2)."""
-        if view.heartbeat_at is None or not self.limits.is_left_to_learning(HEARTBEAT):
+        if view.heartbeat_at is None:
+            return None
+        if not self.limits.is_left_to_learning(HEARTBEAT):
             return view.heartbeat_at
+        # A learned limit is suspended during a section, and restarts after it.
         if view.sections:
             return None
         return max(view.heartbeat_at, view.outside_since or 0.0)

@@ -478,17 +478,7 @@ class LighthouseMachine:
             return []
         if member in state.leaving:
             # A repeated request is ignored, unless it asks the member to leave without waiting.
-            cuts_earlier_wait_short = not successor_wait_s
-            if not cuts_earlier_wait_short:
-                return []
-            # The request changes something only if the member waits for a successor to connect, or
-            # if the job is being stopped. A stop ends the wait for joiners too.
-            awaits_successor = self._reconfigurer.successor_deadline is not None
-            if not awaits_successor and not self._reconfigurer.is_stopped:
-                return []
-            # The job is being stopped, or the node is being preempted: there is no time to wait.
-            self._reconfigurer.successor_deadline = None
-            return self._reconfigurer.propose(now)
+            return [] if successor_wait_s else self._cut_wait_short(now)
         state.leaving.add(member)
         assert state.current is not None
         is_last = len(state.leaving) >= len(state.current.members)
@@ -499,6 +489,15 @@ class LighthouseMachine:
         # The operator asks only once, so the request must be in the journal. `propose` writes the
         # journal itself. If an open round delays the proposal, the journal is written here.
         return [event, *(self._reconfigurer.propose(now) or [state.persist()])]
+
+    def _cut_wait_short(self, now: float) -> list[Effect]:
+        """End a leaver's wait, because the job is being stopped or its node is being preempted."""
+        awaits_successor = self._reconfigurer.successor_deadline is not None
+        # A leaver may also wait for joiners. Only a stop of the job ends that wait.
+        if awaits_successor or self._reconfigurer.is_stopped:
+            self._reconfigurer.successor_deadline = None
+            return self._reconfigurer.propose(now)
+        return []
 
     def _on_goodbye(self, peer: Peer, message: Goodbye, now: float) -> list[Effect]:
         if message.is_failure:

@@ -47,9 +47,9 @@ class Successor(LighthouseMachine):
         """
         state = self._state
         member = self._unconfirmed_workers.pop(worker, None)
-        if member is None or any(
-            each in self._unconfirmed_workers for each in state.workers_of(member)
-        ):
+        if member is None:
+            return
+        if any(other in self._unconfirmed_workers for other in state.workers_of(member)):
             return
         self._workers.agent_not_heard_from.discard(member)
         # There is no wait to extend if the member has connected, or if its short wait has run out.

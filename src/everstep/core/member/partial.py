@@ -7,9 +7,10 @@ P1 to P6 of docs/protocol.md.
 
     ENTERED --> FETCHING --> CHECKING --> WHOLE
 
-A *setback* is anything that keeps it from catching up. It then *steps aside*: it asks for a failure
-round, leaves the quorum in that round, and is *away* until its script begins another iteration.
-Then it joins again, or after too many setbacks *stays out* until it is restarted.
+A *setback* is anything that keeps a partial member from catching up. The member then *steps aside*:
+it asks for a failure round, leaves the quorum in that round, and is *away* until its script begins
+another iteration. Then it joins again, or after too many setbacks *stays out* until it is
+restarted.
 """
 
 import collections

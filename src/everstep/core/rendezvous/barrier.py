@@ -90,8 +90,8 @@ class Barrier:
             self.last_call_ends_at = None
             return Verdict.FAIL if now >= self.fail_at else Verdict.WAIT
         is_full = count >= spec.max_nodes
-        has_last_round = bool(self.previous_ranks)
-        if not self.absent and (is_full or has_last_round):
+        has_survivors = bool(self.previous_ranks)
+        if not self.absent and (is_full or has_survivors):
             return Verdict.COMPLETE
         if self.last_call_ends_at is None:
             wait_s = max(spec.last_call_s, RETURN_TIMEOUT_S) if self.absent else spec.last_call_s

@@ -30,7 +30,7 @@ def of_group(
 
     `restart` is the command that restarts the group, if there is one.
     """
-    remedy = advice("`", restart, "` starts it again") if restart else ("start its process again",)
+    remedy = advice("`", restart, "` starts it again") if restart else "start its process again"
     stall = agent_report.get("stall")
     if stall is not None and _is_hang(stall):
         return {

@@ -95,7 +95,7 @@ class BackgroundSave:
                 self._lead()
             else:
                 self._saving.follow()
-                # At its end, the job waits only for the latest save. So this save must not finish
+                # When the job ends, it waits only for the latest save. So this save must not finish
                 # before the previous save.
                 self._wait_for_previous()
         except GivenUp:
