@@ -339,8 +339,8 @@ class NcclWork:
         work = self._work
         if work is None:
             return True
-        # Another thread's `_abort` may still set `_is_valid`, and then sets `abort_done`. If we
-        # read `_is_valid` first, both could be set in between, and a good result would be lost.
+        # On another thread, `_abort` may set `_is_valid` until it sets `abort_done`. So read
+        # `abort_done` first: if the abort was over here, the value of `_is_valid` below is final.
         abort_was_over = group.abort_done.is_set()
         if self._has_ended_on_gpu():
             # A group is condemned before it is aborted. If it is still not condemned now, after the

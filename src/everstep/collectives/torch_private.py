@@ -533,10 +533,10 @@ def ports_of_stores(frame: FrameType | None) -> set[int]:
     """
     ports = set()
     while frame is not None:
-        variables = [*frame.f_locals.values(), *frame.f_globals.values()]
-        variables += getattr(frame.f_locals.get("self"), "__dict__", {}).values()
-        # Skip this file's own frames, where a store may still be in its constructor.
+        # Skip this file's own frames. A store there may be under construction, without a port yet.
         if frame.f_code.co_filename != __file__:
+            variables = [*frame.f_locals.values(), *frame.f_globals.values()]
+            variables += getattr(frame.f_locals.get("self"), "__dict__", {}).values()
             for store in variables:
                 while type(store) is _c10d.PrefixStore:
                     store = store.underlying_store

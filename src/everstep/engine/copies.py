@@ -71,7 +71,8 @@ class Copies:
             [-1 if tensor is None else tensor.nbytes for tensor in tensors], device="cpu"
         )
         with self.siblings.collectives() as group:
-            has_same_size_everywhere = group.on_cpu.allgather(sizes).eq(sizes).all(0).tolist()
+            sizes_by_rank = group.on_cpu.allgather(sizes)
+            has_same_size_everywhere = (sizes_by_rank == sizes).all(dim=0).tolist()
         by_device: dict[torch.device, list[torch.Tensor]] = {}
         for tensor, is_shared in zip(tensors, has_same_size_everywhere, strict=True):
             if tensor is not None and is_shared and tensor.numel():

@@ -43,7 +43,10 @@ TRIES_MAX = 3
 
 
 class FirstWeights:
-    """The early fetch of one start of a Manager. Only the training thread calls it."""
+    """Does the early fetch. Only the training thread calls it.
+
+    Each time a Manager starts, it gets a new FirstWeights object.
+    """
 
     def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
         self._presence = presence

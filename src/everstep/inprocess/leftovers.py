@@ -33,9 +33,9 @@ def collect_garbage() -> None:
     restartable function. If it were frozen, no collection would free the tensor's memory. So
     nothing is frozen if any survivor refers to a tensor.
 
-    A model that was made before the first call refers to new tensors too: its gradients. But it
-    does not prevent freezing. restartable.py has frozen it before that call, and `gc.get_referrers`
-    does not see frozen objects.
+    That check passes over objects that are frozen already, since `gc.get_referrers` does not see
+    them. restartable.py freezes all that exists before the first call. So a model from that time
+    does not fail the check, although it refers to new gradients.
     """
     gc.collect()
     if len(gc.get_objects()) > OBJECTS_MAX:

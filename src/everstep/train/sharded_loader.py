@@ -175,8 +175,8 @@ class ShardedLoader(Generic[Shard]):
         while True:
             if self._path is None:
                 if not self._engine.samples.have_drawn:
-                    # The script may have reduced a tensor of its own after the last step, such as
-                    # a loss for its log. That has opened a step, which is aborted here.
+                    # No other sampler or loader has drawn either. A step may still be open, if the
+                    # script has reduced a tensor of its own, such as a loss for its log. Abort it.
                     self._engine.skip_open_step()
                 if self._engine.ends_loop(self._queue.has_ended):
                     return
@@ -304,6 +304,7 @@ class ShardedLoader(Generic[Shard]):
             slot=self._slot,
             slots=self._slots,
             draws=draws,
+            # Only `steps()` counts the batches that it hands out. A plain loop has a weight of 1.
             weight=max(1, self._engine.step_so_far.batches_handed_out) if draws else 0,
             ended=ended,
             further=self._drawn[1],

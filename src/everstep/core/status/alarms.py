@@ -34,6 +34,7 @@ GOODPUT_MIN = 0.8
 SPEED_SHARE_MIN = 0.55
 RECEIVERS_MAX = 100
 ASKERS_MAX = 10_000
+_OCCURRENCES_MAX = 10_000
 # Each asker polls every ASK_S, or less often if all askers together would exceed ASKS_PER_S.
 ASK_S = 2.0
 ASKS_PER_S = 5.0
@@ -118,7 +119,7 @@ class _Receiver:
 
     def __init__(self) -> None:
         self.last_sent_at: dict[AlarmCause, float] = {}
-        self.reported: BoundedSet[_Occurrence] = BoundedSet(ASKERS_MAX)
+        self.reported: BoundedSet[_Occurrence] = BoundedSet(_OCCURRENCES_MAX)
         self.askers: dict[str, _LastAsk] = BoundedDict(ASKERS_MAX)
 
 
@@ -232,10 +233,11 @@ class Alarms:
         when = f"in the last {exact_span(min(wall_s, HOUR_S))}"
         if first.training_s is not None and last.training_s is not None:
             goodput = max(0.0, last.training_s - first.training_s) / wall_s
-            # While 3 of 4 groups train, the goodput should be at most 0.75. If the workers know the
-            # number of groups (NUM_REPLICA_GROUPS), `training_s` already counts each such second as
-            # 0.75 s. If they do not, it counts the full second. A cap is right in both cases.
-            goodput = min(goodput, statistics.fmean(sample.group_share for sample in self._samples))
+            # While 3 of 4 groups train, the goodput is at most 0.75. Take the minimum, not the
+            # product: if the workers know the number of groups (NUM_REPLICA_GROUPS), `training_s`
+            # already counts each such second as 0.75 s.
+            mean_group_share = statistics.fmean(sample.group_share for sample in self._samples)
+            goodput = min(goodput, mean_group_share)
             if goodput < ask.goodput_min:
                 return f"the goodput was {100 * goodput:.0f} % {when}"
         if usual := summary["usual_steps_per_s"]:

@@ -61,9 +61,8 @@ def _shortfalls(summary: Job, speed_share: float | None) -> list[str]:
     """Return a phrase for each way in which the job is degraded."""
     lacks_groups = summary["state"] == "training" and summary["training"] < summary["wanted"]
     shortfalls = [f"{summary['training']} of {summary['wanted']} groups"] if lacks_groups else []
-    if speed_share is not None and speed_share < (
-        MENTIONED_SHARE if lacks_groups else DEGRADED_SHARE
-    ):
+    slow_below = MENTIONED_SHARE if lacks_groups else DEGRADED_SHARE
+    if speed_share is not None and speed_share < slow_below:
         shortfalls.append(f"{100 * speed_share:.0f} % of the usual speed")
     if summary.get("save_failure"):
         shortfalls.append("checkpoints fail")
