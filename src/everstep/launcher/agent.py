@@ -314,7 +314,7 @@ class Agent:
         # True once a handled signal has arrived, even if it was only a notice.
         self._was_signalled = False
         # The signals that have arrived, without the notices.
-        self._received_signals: list[int] = []
+        self._non_notice_signals: list[int] = []
         # An *incident* is a failure that the lighthouse announces to every node, for its log.
         self._logged_incidents: collections.deque[Incident] = collections.deque(
             maxlen=INCIDENTS_MAX
@@ -389,9 +389,9 @@ class Agent:
             sys.stderr.write(
                 f"everstep: saved step {saved_step}; the same command goes on from there\n"
             )
-        if self._has_second_signal:
+        if self._has_second_non_notice:
             # The second signal has killed the workers, so exit as if it had ended this process too.
-            return SIGNAL_CODE_BASE + self._received_signals[-1]
+            return SIGNAL_CODE_BASE + self._non_notice_signals[-1]
         # One group may have failed for good while another has completed the training. The job then
         # counts as a success, since a user who allows restarts expects failures.
         if self._groups_finished and code == CODE_DO_NOT_RESTART:
@@ -560,11 +560,11 @@ class Agent:
                 signal.signal(number, handler)
 
     @property
-    def _has_second_signal(self) -> bool:
-        return len(self._received_signals) > 1
+    def _has_second_non_notice(self) -> bool:
+        return len(self._non_notice_signals) > 1
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
-        """Drain this node at the first signal, and kill its workers at the second."""
+        """Drain this node at the first signal. Kill its workers at the second that is no notice."""
         is_first = not self._was_signalled
         self._was_signalled = True
         if number == signal.SIGHUP and not is_first:
@@ -572,11 +572,11 @@ class Agent:
             # must not kill workers that are still saving.
             return
         if number not in self._notice_signals:
-            self._received_signals.append(number)
+            self._non_notice_signals.append(number)
         # The first DrainRequested asks the workers to leave, and a second one kills them. Suppose
         # that Slurm sends the notice SIGUSR1, and SIGTERM later. The notice begins the drain, and
         # the SIGTERM adds nothing. Only one more signal after that kills the workers.
-        if is_first or self._has_second_signal:
+        if is_first or self._has_second_non_notice:
             self._queue.put(DrainRequested(signal.Signals(number).name))
 
     # ---- actions
@@ -641,9 +641,9 @@ class Agent:
         # In a plain world without an es.Manager, workers get the signal that the agent received, as
         # under torchrun. All others get SIGTERM, at which a Manager leaves at a step boundary.
         passes_signal_on = (
-            bool(self._received_signals) and group == WORLD and not self._has_manager()
+            bool(self._non_notice_signals) and group == WORLD and not self._has_manager()
         )
-        number = self._received_signals[0] if passes_signal_on else signal.SIGTERM
+        number = self._non_notice_signals[0] if passes_signal_on else signal.SIGTERM
         # Workers that are being restarted as replica groups have trained nothing, and only wait to
         # be killed.
         if self._is_regrouped:

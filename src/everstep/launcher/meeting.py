@@ -238,9 +238,11 @@ def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int |
         )
     # The nodes do not meet at `--master-port` here, but a script without replica groups may rely on
     # that port. So the first node, which hosts the workers' store, still puts the store there.
-    is_first_node = options.max_nodes == 1 or (node_rank == 0 and options.is_given("master_addr"))
+    # With several nodes, `--master-addr` must be given too: its default is a loopback address.
+    is_only_node = options.max_nodes == 1
+    can_host_store = is_only_node or (node_rank == 0 and options.is_given("master_addr"))
     has_store_port = backend == "static" and options.is_given("master_port")
-    if is_first_node and has_store_port and not options.has_explicit_groups:
+    if can_host_store and has_store_port and not options.has_explicit_groups:
         return replace(meeting, store=_address(options, endpoint=""))
     return meeting
 

@@ -149,7 +149,9 @@ class Notifier:
         if self._outage_since is None:
             self._outage_since = time.monotonic()
         is_new_error = str(error) != self._last_error
-        if isinstance(error, ConfigError) and is_new_error and not self._is_end_left_to_others:
+        # Do not warn once the lighthouse has heard of the group's end. It may have restarted since
+        # then, and no longer know the job.
+        if isinstance(error, ConfigError) and is_new_error and not self._is_end_left_to_lighthouse:
             log.warning("--notify gets no alarms from the lighthouse: %s", error)
         self._last_error = str(error)
         if not isinstance(error, LighthouseUnreachable):
@@ -220,7 +222,7 @@ class Notifier:
     # ---- the end
 
     @property
-    def _is_end_left_to_others(self) -> bool:
+    def _is_end_left_to_lighthouse(self) -> bool:
         """Whether this agent can leave the alarm about the job's end to the lighthouse.
 
         It can if the lighthouse was told how the group here has ended, and has answered an earlier
@@ -250,7 +252,7 @@ class Notifier:
             return
         # The lighthouse does not answer, so an agent must report the end itself. Only the one with
         # turn 0 does, and only if the lighthouse cannot have handed that alarm to another agent.
-        if self._exit_code is None or self._outage_turn != 0 or self._is_end_left_to_others:
+        if self._exit_code is None or self._outage_turn != 0 or self._is_end_left_to_lighthouse:
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(
             self._exit_code, "has failed"

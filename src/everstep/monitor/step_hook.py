@@ -83,6 +83,7 @@ class _Counter:
         # That variant is private to torch. Our other uses of private names are in
         # collectives/torch_private.py, but that module imports torch, so it cannot be used here.
         disable_dynamo = getattr(sys.modules["torch"], _DISABLE_DYNAMO, lambda hook: hook)
+        # `disable_dynamo` sets an attribute on the hook, which a bound method does not allow.
         register(disable_dynamo(lambda *arguments: self.after_step(*arguments)))
         return True
 

@@ -197,7 +197,7 @@ class Leader(Replica):
         """Handle an event of the leader's own process, or a message of the lighthouse."""
         match event:
             case ReadyToJoin(start_step):
-                # Only the leader's start step counts, so it is set before the followers report.
+                # Set the start step at once. The followers' start steps do not count.
                 self._set_start_step(start_step)
             case Applied():
                 self._has_to_apply = False
@@ -252,9 +252,10 @@ class Leader(Replica):
                 return quorum_id == self._quorum_id
             case UnitReduced(quorum_id, unit):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
-                # Once the group has left, the followers' scripts no longer wait for the unit.
-                is_interrupted = self.is_frozen or self.has_left
-                return is_current and unit == self.units and not is_interrupted
+                # Once the group has left, the followers' scripts stop waiting for the unit. If the
+                # unit still counted, the leader's script would go on without them.
+                may_count = not self.is_frozen and not self.has_left
+                return is_current and unit == self.units and may_count
             case Compared(quorum_id):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
                 return is_current and self._is_comparing
