@@ -63,8 +63,8 @@ class CouncilNews:
         self._target = target
         # The job's entry in link/known_nodes.py. It is written again whenever the voters change.
         self._known = known
-        # True while the job has no replica groups, and so no failover. Nothing is logged then, and
-        # no voters are stored.
+        # launcher/failover.py sets this to True while the job has no replica groups, and so no
+        # failover. Nothing is logged then, and no voters are stored.
         self.is_quiet = False
         self._leader: Peer | None = None
         self._voters: tuple[Peer, ...] = ()

@@ -44,10 +44,11 @@ def launched(settings: JobSettings, group: str) -> Launched:
     # The node's own command would start all of its groups again. If it has several, each needs a
     # command of its own.
     if len(settings.replica_groups) > 1:
-        words = _for_one_group(settings, group)
+        run = _for_one_group(settings, group)
     else:
-        words = (shell_command("everstep", "run", *_given_options(settings, without=())),)
-    command = advice(shell_command("cd", os.getcwd()), " && ", words, " ", script_line(settings))
+        run = advice(shell_command("everstep", "run", *_given_options(settings, without=())))
+    # `advice` concatenates its arguments into an Advice: a text that may have gaps for options.
+    command = advice(shell_command("cd", os.getcwd()), " && ", run, " ", script_line(settings))
     return Launched(script=script_line(settings), command=command, started_at=_STARTED_AT)
 
 
@@ -72,6 +73,8 @@ def _for_one_group(settings: JobSettings, group: str) -> Advice:
     The command comes in two pieces. The code that shows it inserts options such as `--lighthouse`
     between them, since only that code knows their values (core/status/advice.py).
     """
+    # With `--replica-groups auto`, restarts are automatic by default. This command has no
+    # `--replica-groups`, so it must say `--max-restarts auto` explicitly.
     placement = option_words(
         rdzv_id=settings.job_id,
         replica_group_id=group,

@@ -44,13 +44,14 @@ def group_ids(
         # started (0 if unknown). Suppose that each group of 2 nodes is a Slurm job of its own. Then
         # every group has the nodes 0 and 1, and only the Slurm job's id tells the groups apart.
         is_size_fixed = nodes_min == nodes_max
-        started_nodes_fit_one_group = is_size_fixed and 0 < node.nodes_started <= nodes_max
-        started_nodes_fill_one_group = is_size_fixed and node.nodes_started == nodes_max
-        runs_all_groups = (options.num_replica_groups or count) <= count
-        if started_nodes_fill_one_group and _expects_other_groups(options, count):
+        is_exactly_one_group_started = is_size_fixed and node.nodes_started == nodes_max
+        is_at_most_one_group_started = is_size_fixed and 0 < node.nodes_started <= nodes_max
+        groups_in_job = options.num_replica_groups or count
+        runs_all_groups = count >= groups_in_job
+        if is_exactly_one_group_started and _expects_other_groups(options, count):
             # The id is missing only if SLURM_JOB_ID is unset while Slurm's other variables are set.
             name = f"job-{node.slurm_job_id}" if node.slurm_job_id else hostname
-        elif started_nodes_fit_one_group and runs_all_groups:
+        elif is_at_most_one_group_started and runs_all_groups:
             pass  # the groups are numbered from 0, whatever this node's number is
         elif node.number is not None and is_size_fixed:
             # With 2 nodes to a group and `count` 4, nodes 0 and 1 run the groups 0 to 3, nodes 2
@@ -171,11 +172,14 @@ def placement_in_group(
     """
     nodes_max = options.max_nodes
     if groups and node.number is not None:
+        # `nodes_started` counts the nodes of all groups. It is reset to 0 (unknown), or the other
+        # groups' nodes would be taken for spares of this group.
+        in_group = dataclasses.replace(node, nodes_started=0)
         # A node that may change groups gets no number, since a node of its new group might have the
         # same one. With `ranks=infrastructure` the node keeps a number, since that sets its rank.
         if may_change_group(options, node, groups) and ranks != RankPolicy.INFRASTRUCTURE.value:
-            return dataclasses.replace(node, number=None, nodes_started=0)
-        return dataclasses.replace(node, number=node.number % nodes_max, nodes_started=0)
+            return dataclasses.replace(in_group, number=None)
+        return dataclasses.replace(in_group, number=node.number % nodes_max)
     # Without groups, the number stays as it is. If it is to be the node's rank, check its range.
     is_number_the_rank = options.is_given("node_rank") and ranks in ("", "infrastructure")
     if is_number_the_rank and options.node_rank >= nodes_max:

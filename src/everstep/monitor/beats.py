@@ -12,7 +12,8 @@ needs no lock.
 
 A signal handler that raises must not leave the page and this process's fields half updated. CPython
 runs handlers only at calls and in loops. So the methods that run in every step call the clock
-first, and then change the page and their own fields by plain assignments.
+first, and then change the page and their own fields by plain assignments. The exception is an
+occasional call that records an interval, from which the agent learns its limits (track.py).
 """
 
 import functools

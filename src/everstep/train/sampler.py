@@ -238,7 +238,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """
         self._check_global_batch_size()
         batches = self._endless_batches(loader) if endless else self._batches(loader)
-        return in_steps(self._engine, batches, lambda number: number < self._local_blocks)
+        return in_steps(self._engine, batches, wants_more=lambda taken: taken < self._local_blocks)
 
     def _check_global_batch_size(self) -> None:
         ranks = self._share.total
@@ -631,7 +631,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
         If it is over, the engine postpones a due checkpoint until after the end-of-epoch code.
         """
-        return not self._used and self._engine.ends_epoch(self._job_epoch > self._loop_epoch)
+        if self._used:
+            return False
+        is_job_in_later_epoch = self._job_epoch > self._loop_epoch
+        return self._engine.ends_epoch(is_job_in_later_epoch)
 
     def _is_next_block(self, block: list[int]) -> bool:
         """Return whether this is the block that this rank takes next."""

@@ -33,7 +33,7 @@ SIGNS_OF_DEATH = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cau
 class Founding:
     """Starts a history with all expected groups, or with `min_replicas` after a timeout."""
 
-    # These causes prove that a member has stopped training. A test overrides the attribute.
+    # This is an attribute so that a test can override it.
     known_dead: tuple[Cause, ...] = KNOWN_DEAD
 
     def __init__(self, state: JobState) -> None:
@@ -127,8 +127,8 @@ class Founding:
             return ""
         if way_out.has_just_begun(state, now):
             return way_out.JUST_BEGUN
-        if missed := way_out.waiting(state, now):
-            return f"{missed}. Nothing begins beside them"
+        if text_about_missed := way_out.waiting(state, now):
+            return f"{text_about_missed}. Nothing begins beside them"
         if state.strangers:
             return "the lighthouse is learning about the job from the groups that hold its state"
         return (
@@ -222,9 +222,11 @@ class Founding:
     def _found_unless_outdated(self, now: float) -> list[Effect]:
         """Found a history with the joiners that run the most common release of Everstep.
 
-        A joiner with another release may have been kept out while the job trained on. Its
-        checkpoint may then be outdated. Such a joiner is told to start again, and nothing is
-        founded yet.
+        Nothing is founded yet in two cases:
+
+        - A joiner's release has kept it out of an earlier quorum, which trained on. The joiner's
+          checkpoint may be outdated, so the joiner is told to start again.
+        - There are no founders, because every joiner has ranks that differ in their release.
         """
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]
         outdated = [peer.member for peer in peers if peer.may_be_outdated]

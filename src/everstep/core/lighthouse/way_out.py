@@ -87,10 +87,12 @@ def has_just_begun(state: JobState, now: float) -> bool:
         # each start raises the epoch. If the journal is lost, strangers are the only sign.
         is_successor = state.epoch > 1 or bool(state.strangers)
         return state.are_holders_unknown or (is_successor and bool(missed_groups(state, now)))
-    # There is a quorum. The job waits for its unheard members if a failure round misses a group, or
-    # if no group at all is connected (`roster.groups` is empty).
-    is_anybody_unheard = any(member in state.return_deadlines for member in state.known_members)
-    return is_anybody_unheard and (bool(missed_groups(state, now)) or not state.roster.groups)
+    # There is a quorum. A member has a return deadline until it connects to this lighthouse.
+    if not any(member in state.return_deadlines for member in state.known_members):
+        return False
+    is_any_group_missed = bool(missed_groups(state, now))
+    is_nobody_connected = not state.roster.groups
+    return is_any_group_missed or is_nobody_connected
 
 
 def waiting(state: JobState, now: float) -> str:
@@ -146,8 +148,8 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
 
 def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
-    # `groups` is empty if this is the quorum's state, and each of its holders shares its name with
-    # a stranger. No command is offered then, since `everstep keep NAME` would pick the stranger.
+    # For the quorum's state, `groups` leaves out each member that shares its name with a stranger,
+    # since `everstep keep NAME` would pick the stranger. If no name is left, no command is offered.
     if not rival.groups:
         return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"
