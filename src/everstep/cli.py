@@ -331,7 +331,7 @@ def lighthouse(args: Namespace) -> None:
 def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
     """Split the value of `--bind`, which may be HOST, HOST:PORT or PORT, into `bind` and `port`.
 
-    The result overrides the options as they were typed. It has `port` only if the value names one.
+    The result has the key `port` only if `--bind` names a port. Otherwise `--port` still applies.
     """
     # `--bind 0` is short for 0.0.0.0, and is not a port. LighthouseSettings rejects an empty value.
     if bind is None or spelling.unquoted(bind) in ("", "0"):

@@ -89,7 +89,8 @@ class Accelerated:
     def set_main(self, is_main: bool) -> None:
         """Tell accelerate whether this is the main process, the one that saves and logs.
 
-        Until the job begins, accelerate treats every group as the main process.
+        The first call comes when the job begins. Until then `self.is_main` is False, but accelerate
+        treats every group as the main process.
         """
         self.is_main = is_main
         for state in self._states:

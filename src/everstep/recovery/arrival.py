@@ -190,7 +190,7 @@ class Arrival:
         parts = self._parts(index)
         local_parts = self._local_parts(index, self.chunks.size(index))
         self._staging_buffers.pop(index, None)
-        # `local_parts` is never None here, since the chunk has passed `may_have`.
+        # `or parts` is only for the type checker: after `may_have`, `local_parts` is never None.
         for part, local in zip(parts, local_parts or parts, strict=True):
             # A part that is our own memory already needs no copy.
             if part.data_ptr() != local.data_ptr():

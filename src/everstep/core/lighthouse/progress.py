@@ -78,8 +78,8 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: OrderedSet[MemberId] = OrderedSet()
-        # A restarted group may count its loop from 0 again (`may_overrun`), and so wait in a step
-        # after the job's last. These are the members of `_waiting` for which that is ruled out.
+        # The waiting members whose loop cannot run past the job's last step. A restarted group's
+        # loop can, if it is like `for step in range(n)` and so begins again at 0 (`may_overrun`).
         self._waiting_before_end: OrderedSet[MemberId] = OrderedSet()
         self._last_wait_began_at = 0.0
         # How long each member's last transfer of the state from other members took.

@@ -187,8 +187,8 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
 
     The event may come again, to correct that step. Suppose that a history is to begin from this
     group's newest checkpoint, which turns out to be damaged. The group loads an older one, and
-    reports this event with that step. It must not do so during a failure round, in which it has
-    already told the lighthouse its step.
+    reports this event with that step. A correction must not come during a failure round, because
+    the group has then already told the lighthouse its step.
     """
 
     start_step: int | None = None
@@ -361,19 +361,20 @@ class AttemptId(msgspec.Struct, frozen=True, array_like=True):
 class Beginning(msgspec.Struct, frozen=True):
     """An attempt, and the quorum at the moment when the leader began it. All ranks get the same.
 
-    `members` are the quorum's members without the partial ones, in rank order. They determine which
-    samples a rank draws.
+    `members` are the quorum's members without the partial ones, ordered by quorum rank. They
+    determine which samples a rank draws.
     """
 
     attempt_id: AttemptId
     members: tuple[MemberId, ...]
     member: MemberId  # this group
-    # The remaining fields are set only if the quorum has partial members. `partial` and `donors`
-    # map each partial member's rank to its progress, and to the rank of its donor.
+    # The remaining fields are set only if the quorum has partial members.
+    # Each partial member's progress, by quorum rank.
     partial: dict[int, Standing] = {}
+    # Maps each partial member's quorum rank to the quorum rank of its donor.
     donors: dict[int, int] = {}
     quorum_id: QuorumId | None = None
-    # This group's rank in the quorum.
+    # This group's quorum rank.
     rank: int = -1
     partial_members: tuple[MemberId, ...] = ()
 

@@ -105,7 +105,7 @@ class Pruner:
         unfinished = [
             checkpoint
             for checkpoint, kind in kinds
-            if kind is _Kind.OWN_UNFINISHED and any(map(files.is_checkpoint_file, checkpoint.sizes))
+            if kind is _Kind.OWN_UNFINISHED and _deletable_files(checkpoint)
         ]
         complete = [checkpoint for checkpoint, kind in kinds if kind is _Kind.OWN]
         # Both lists have the newest checkpoint first.
@@ -131,7 +131,7 @@ class Pruner:
         if self._ownership.current_subfolder() != subfolder:
             return False
         self._own_folders.discard(checkpoint.folder)
-        names = [name for name in checkpoint.sizes if files.is_checkpoint_file(name)]
+        names = _deletable_files(checkpoint)
         intents = files.intents_among(names)
         # The process may be killed midway, so the order matters. `.metadata` goes first, so that
         # what remains does not look like a complete checkpoint. Then comes the data. The JSON files
@@ -145,6 +145,11 @@ class Pruner:
         if len(names) == len(checkpoint.sizes):
             self._storage.delete_if_empty(checkpoint.folder)
         return True
+
+
+def _deletable_files(checkpoint: Checkpoint) -> list[str]:
+    """Return the names of the files in the checkpoint's folder, except those that a user added."""
+    return [name for name in checkpoint.sizes if files.is_checkpoint_file(name)]
 
 
 def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:
