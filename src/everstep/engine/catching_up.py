@@ -237,10 +237,7 @@ class CatchUp:
         assert progress.sweep is not None
         sweep = progress.sweep
         if pieces.fetched:
-            # If a weight's chunk has arrived without its optimizer state, or the other way round,
-            # the next update may make the fetched chunk differ again. Such a chunk does not count
-            # as done. But if all of this step's chunks have arrived like that, they do count, or
-            # the sweep might never advance.
+            # Not every fetched chunk counts as done: the next update may make some differ again.
             sweep.fetched.update(map(pieces.name_of, pieces.fetched_that_count_as_done()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
@@ -282,18 +279,7 @@ class CatchUp:
         self._add_to_report(progress, pieces)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
-            # Load the parts that differ, in a tensor or in a *plain value* such as a counter.
-            # If the state was exact and this check has replaced no weight, plain values are not
-            # compared: each group is assumed to keep its own. The exception is `new_parts`, which
-            # the script has registered since the entry. They may still have their initial values.
-            compares_all_values = not progress.was_exact or bool(pieces.repairs)
-            parts_with_values = own_state.keys() if compares_all_values else self._state.new_parts
-            differing = [
-                name
-                for name in own_state
-                if name in donors_state
-                and _differs(own_state[name], donors_state[name], pieces, name in parts_with_values)
-            ]
+            differing = self._differing_parts(progress, own_state, donors_state, pieces)
             self._state.load_parts(donors_state, differing)
         if lacking := pieces.unknown_parts or self._state.lacking_modules():
             self._wait_for_script(progress, begun.quorum_id, lacking)
@@ -304,6 +290,27 @@ class CatchUp:
             # that differs now may be one that each group keeps for itself, and without `roles`
             # nothing tells it from a weight. So no difference counts as a fault.
             self._update_standing(progress, begun.quorum_id, ())
+
+    def _differing_parts(
+        self,
+        progress: _Progress,
+        own_state: Mapping[str, object],
+        donors_state: Mapping[str, object],
+        pieces: Pieces,
+    ) -> list[str]:
+        """Return the parts that differ in a tensor, or in a *plain value* such as a counter."""
+        # If the state was exact and this check has replaced no weight, each group is assumed to
+        # keep plain values of its own.
+        keeps_own_values = progress.was_exact and not pieces.repairs
+        differing = []
+        for name in own_state:
+            if name not in donors_state:
+                continue
+            # A part that was registered since the entry may still have its initial values.
+            compares_values = name in self._state.new_parts or not keeps_own_values
+            if _differs(own_state[name], donors_state[name], pieces, compares_values):
+                differing.append(name)
+        return differing
 
     def _wait_for_script(
         self, progress: _Progress, quorum_id: QuorumId, lacking: list[str]

@@ -115,7 +115,7 @@ class Reducer:
         self._has_checked_sharding = False
 
         # Before the first pass, `_find_copies` finds out whether this group's ranks hold copies of
-        # the module. If they do not, the two fields after this one stay None.
+        # the module. If they do not, `_copies` and `_copied_gradients` stay None.
         self._has_looked_for_copies = False
         self._copies: Copies | None = None
         self._copied_gradients: CopiedGradients | None = None
@@ -155,7 +155,7 @@ class Reducer:
         # Our hook must run before FSDP2's hook gathers the weights: ours loads a joiner's weights.
         hook = BeforeForward(weakref.ref(self._engine), self.before_forward, module)
         if len(self.buffers.all):
-            hook.then = self._before_module_is_called
+            hook.prepare_buffers = self._before_module_is_called
         self._hooks.append(module.register_forward_pre_hook(hook, prepend=True))
 
     def remove_hooks(self) -> None:
@@ -503,7 +503,7 @@ class BeforeForward:
         self._begin = begin
         self._module = module
         # This is called after `begin`, and also before passes without gradients.
-        self.then: Callable[[], None] | None = None
+        self.prepare_buffers: Callable[[], None] | None = None
 
     def __call__(self, module: torch.nn.Module, _: object) -> None:
         if not module.training:
@@ -513,8 +513,8 @@ class BeforeForward:
         # `begin` runs in eval mode too: some scripts train in that mode, to switch off dropout.
         if self._begin is not None and module is self._module and torch.is_grad_enabled():
             self._begin()
-        if self.then is not None and module is self._module:
-            self.then()
+        if self.prepare_buffers is not None and module is self._module:
+            self.prepare_buffers()
 
     def __deepcopy__(self, _: object) -> "BeforeForward":
         return BeforeForward(self._engine)

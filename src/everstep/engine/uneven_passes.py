@@ -109,10 +109,12 @@ class UnevenPasses:
         self._step = _Step()
 
     def may_be_uneven(self, members: Collection[MemberId]) -> bool:
-        """Return whether there is now a risk that the groups make different numbers of passes.
+        """Return whether the groups may make different numbers of passes from now on.
 
-        The risk arises once a group has come or gone, in a loop with several passes in a step. Call
-        this after every commit with the step's members, so that all of them get the same answer.
+        They may once a group has come or gone, in a loop with several passes in a step. A group of
+        several ranks then turns off optional reductions, such as the broadcast of the buffers.
+
+        Call this after every commit with the step's members, so that all get the same answer.
         """
         # A group that leaves lowers the count, and one that starts later has a higher incarnation.
         count_and_newest = [

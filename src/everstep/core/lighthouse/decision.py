@@ -167,7 +167,10 @@ def contradicting(reports: Sequence[Report]) -> list[Report]:
 
 
 def _distinct(reports: Sequence[Report]) -> list[Report]:
-    """Return the first report of each claim, ordered by where each claim is made last."""
+    """Return one report for each distinct claim: a lineage, attempt, phase and tag.
+
+    The order of the result is deterministic, but has no meaning.
+    """
     first_report: dict[Hashable, Report] = {}
     last_position: dict[Hashable, int] = {}
     for position, report in enumerate(reports):

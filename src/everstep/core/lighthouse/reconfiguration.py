@@ -341,7 +341,7 @@ class Reconfigurer:
             suspects=state.suspects,
             is_founding=state.is_founding,
             departed=state.departed,
-            # `count_round` needs this list only if all survivors have said Goodbye (`departed`).
+            # This list is not needed unless a member has said Goodbye (`departed`).
             may_return=self.may_return() if state.departed else (),
         )
         match count_round(view):
@@ -727,8 +727,10 @@ class Reconfigurer:
             if not self._runs_release(peer, job_releases):
                 continue
             # An evicted process says Hello again at once, from its link thread, while its script
-            # may still be compiling. If it were let in now, the members would wait for it again. A
-            # joiner that is *away* has stepped aside, and is not ready for another try.
-            if not is_running_script(peer.heartbeat) and not peer.is_away:
-                added[member] = self._state.ending.as_joiner(peer.address)
+            # may still be compiling. If it were let in now, the members would wait for it again.
+            is_still_busy = is_running_script(peer.heartbeat)
+            # A joiner that is *away* has stepped aside, and is not ready for another try.
+            if is_still_busy or peer.is_away:
+                continue
+            added[member] = self._state.ending.as_joiner(peer.address)
         return added
