@@ -432,9 +432,14 @@ class Evaluation:
             return missing
         with contextlib.ExitStack() as stack:
             finish = self._start_all_gather(
-                stack, self._own_number, "ranks", place, size, msgspec.msgpack.encode(missing)
+                stack,
+                host=self._own_number,
+                name="ranks",
+                place=place,
+                size=size,
+                value=msgspec.msgpack.encode(missing),
             )
-            # This needs no deadline: a rank that dies ends its whole group.
+            # Wait for our own group, with no deadline: a rank that dies ends its whole group.
             values = finish(self._own_number, math.inf)
         lacking: set[int] = set()
         for value in values:

@@ -98,7 +98,10 @@ class Lender:
         return self._transport is not None and self._transport.is_asked_for(self._pre_join_key)
 
     def snapshot(self) -> Snapshot:
-        """Return a snapshot that partial members can read in chunks, or a refusal with a reason."""
+        """Return a snapshot that partial members can read in chunks.
+
+        If the state cannot be lent, the snapshot holds only the reason.
+        """
         return self._state.lend(self._chunked_snapshot)
 
     def _chunked_snapshot(self, state: Mapping[str, object]) -> Snapshot:

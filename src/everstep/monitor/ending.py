@@ -151,11 +151,10 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> _Blame:
     limit first. The stacks then show that only rank 1 is outside of a collective, so it is blamed.
     The report then names rank 1, but the signals still go to rank 0.
     """
-    # The stacks are not needed if it is already known that others wait for the hung rank. A rank
-    # shows that it waits by opening a section that is marked as a wait. `hung.waiting` lists such
-    # ranks. Suppose that rank 0 reaches its limit in such a section, while it waits for rank 1. If
-    # rank 1 has no limit of its own, rank 1 is declared hung, and `hung.blamed_by` is 0.
-    if hung.waiting or hung.blamed_by is not None:
+    # A rank can show that it waits by opening a section that is marked as a wait. If such a rank
+    # waits for the hung one, the stacks are not needed.
+    is_known_to_be_waited_for = bool(hung.waiting) or hung.blamed_by is not None
+    if is_known_to_be_waited_for:
         return _Blame(hung.rank, hung.waiting)
     verdicts = {rank: waits_for_others(text) for rank, text in stacks.items()}
     # A rank is "working" if it does not wait for other ranks, even if it is stuck in a data loader,

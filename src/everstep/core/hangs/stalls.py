@@ -118,7 +118,7 @@ class StallJudge:
             self._samples = {}
             self._all_idle_s = 0.0
             return False
-        # If a rank was busy, `judge` resets this count as well.
+        # A step ends the idle time here. A busy rank ends it in `judge`.
         self._all_idle_s = 0.0 if has_stepped else self._all_idle_s + elapsed_s
         return True
 

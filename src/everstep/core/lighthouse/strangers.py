@@ -175,7 +175,7 @@ class Strangers:
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
         elif branch.history == state.history:
-            # A state of the running history is never older than that history's checkpoint.
+            # A state of the running history is never older than the checkpoint that it began from.
             start_step = _NO_CHECKPOINT
         else:
             start_step = state.start_step
