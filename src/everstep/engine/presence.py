@@ -290,7 +290,8 @@ class Presence:
         with self.changed:
             is_departing = self.replica.is_departing
         # A group that was asked to leave has not finished the training, even if `error` is None.
-        # With `Manager.leave_with_script`, `error` is None although GroupDrained ends the script.
+        # Leaving raises a SystemExit in the script. But `Manager.leave_with_script` gets here from
+        # an atexit hook, which cannot see a SystemExit.
         if is_departing:
             self.steps_file.depart()
         elif error is None:

@@ -18,9 +18,9 @@ WINDOW_NS = 60_000_000_000
 NO_THRESHOLD = -1
 
 # A callback that writes three values into the memory shared with the agent: the count, the longest
-# interval, and whether to mark this process's warm-up as finished. Once set, the mark stays. During
-# the warm-up, the count and the longest interval can only come from an earlier process (see
-# `Track.seed`).
+# interval, and whether to mark this process's warm-up as finished. Once set, the mark stays. The
+# agent cannot tell the end of the warm-up from the count, since `Track.seed` may load the count of
+# an earlier process.
 Publish = Callable[[int, int, bool], None]
 _SET_WARM_MARK = True
 _LEAVE_WARM_MARK_UNCHANGED = False

@@ -89,6 +89,7 @@ class ScriptSchedulers:
         """Learn the pace if the last step has committed, or undo `scheduler.step()` if not."""
         self._pace = self._observed_pace()
         self.undo_aborted_step()
+        # A commit's snapshot serves only to learn the pace, so it is no longer needed.
         if self._snapshot is not None and self._snapshot.is_committed:
             self._snapshot = None
 

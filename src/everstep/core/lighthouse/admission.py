@@ -67,8 +67,8 @@ class Admission:
 
     def hello(self, link: int, hello: Hello, now: float) -> list[Effect]:
         """Refuse the process, or welcome it as a member or as a joiner."""
-        # The process's quorum, the newest that it has heard of, and its failure round.
-        ids = (hello.report.quorum_id, hello.report.newest, hello.round)
+        newest_quorum_id = hello.report.newest
+        ids = (hello.report.quorum_id, newest_quorum_id, hello.round)
         if any(known is not None and known.epoch > EPOCH_MAX for known in ids):
             return [Close(link, f"the Hello names an epoch above the maximum of {EPOCH_MAX}")]
         refusal = self._refusal(hello, now) or self._refusal_of_other_job(hello, now)
@@ -330,9 +330,9 @@ class Admission:
             if state.round is not None:
                 return list(self._reconfigurer.notice_again(member))
             if state.is_founding:
-                # In a history's first quorum, the members copy the initial state of a source. The
-                # source holds state only once it has its Switch, and `member` may be the source.
-                # Then nobody holds the state. The answers to a round show whether anybody does.
+                # In a history's first quorum, all copy the initial state of one member, the
+                # founder. If `member` is the founder and has missed its Switch, nobody holds the
+                # state. The answers to a round show whether anybody does.
                 return self._reconfigurer.open_round(
                     (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
                 )
