@@ -56,7 +56,7 @@ from everstep.settings.config import ManagerSettings
 # This is added to the connect timeout when the ranks wait for each other at the start, because they
 # import, build and load at different speeds.
 STARTUP_MARGIN_S = 60.0
-# The timeout of one request to the ranks' store. A follower retries after it.
+# The timeout of one request to the store where the ranks meet. A follower retries after it.
 STORE_TIMEOUT_S = 2.0
 # A rank that leaves the job waits this long for the other ranks to leave too.
 LEAVE_TIMEOUT_S = 60.0
@@ -90,8 +90,8 @@ class RankPresence(Presence):
 
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
-    # The leader hosts a store through which the ranks exchange values. A follower keeps that
-    # store's address here, with the key that authenticates connections to it.
+    # The ranks meet in one store, and then exchange values through a second: the *siblings' store*,
+    # which the leader hosts. A follower keeps that store's address and authentication key here.
     _siblings_store_access: tuple[str, bytes]
 
     def __init__(self, settings: ManagerSettings, config: ReplicaConfig, host: str | None) -> None:
@@ -116,7 +116,7 @@ class RankPresence(Presence):
     # ---- where the ranks find their leader
 
     @functools.cached_property
-    def _store_of_ranks(self) -> Store:
+    def _meeting_store(self) -> Store:
         """The torch Store in which the leader publishes its address for the followers."""
         group = self._settings.group
         if group.store is not None:
@@ -139,7 +139,7 @@ class RankPresence(Presence):
 
     @property
     def _leader_entry(self) -> str:
-        """The key under which the leader publishes its address in the store of the ranks."""
+        """The key under which the leader publishes its address in `_meeting_store`."""
         return f"everstep/{self._settings.group.namespace}/{self._settings.replica_group_id}"
 
     def _auth_key(self, secret: str) -> bytes:
@@ -157,10 +157,11 @@ class RankPresence(Presence):
         this again before each try to connect.
         """
         try:
-            address, secret, store = self._store_of_ranks.get(self._leader_entry).decode().split()
+            entry = self._meeting_store.get(self._leader_entry)
+            address, secret, siblings_store = entry.decode().split()
         except RuntimeError as error:  # includes torch's DistStoreError
             raise TimeoutError(f"the leader has published no address: {str(error)[:200]}") from None
-        self._siblings_store_access = store, self._auth_key(secret)
+        self._siblings_store_access = siblings_store, self._auth_key(secret)
         return (*host_and_port(address), self._auth_key(secret))
 
     def _connect_siblings(self, store: str, key: bytes) -> None:
@@ -263,7 +264,7 @@ class LeaderPresence(RankPresence):
     _channel: GroupServer | None = None
     # The exception that has ended the script, if any. The followers are told of it.
     _ended_by: BaseException | None = None
-    # The ranks exchange values through this store. `_store_of_ranks` only tells them where it is.
+    # The ranks exchange values through this store. `_meeting_store` only tells them where it is.
     _siblings_store: HostedStore | None = None
 
     def _start(self) -> None:
@@ -273,8 +274,8 @@ class LeaderPresence(RankPresence):
         self._siblings_store = HostedStore(self._own_host(), self._auth_key(secret))
         store = self._siblings_store.address
         self._connect_siblings(store, self._auth_key(secret))
-        # Only a process that can read `_store_of_ranks` learns the secret, and so can connect.
-        self._store_of_ranks.set(self._leader_entry, f"{address} {secret} {store}")
+        # Only a process that can read `_meeting_store` learns the secret, and so can connect.
+        self._meeting_store.set(self._leader_entry, f"{address} {secret} {store}")
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + STARTUP_MARGIN_S)
         if missing:
             raise GroupFailed(

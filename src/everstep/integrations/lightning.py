@@ -249,6 +249,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._manager is not None
         assert self._module is not None
         # Synchronise the module's buffers between the groups, as DDP does before a forward pass.
+        # As under DDP, a call within `no_sync()` makes the call after it skip the synchronisation.
         with self._no_sync_if_accumulating():
             reducer_of(self._module).before_wrapper_is_called()
         # The lighthouse displays `last_step` as the step at which the job will end. 0 means that
@@ -290,7 +291,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         loop = self._trainer.fit_loop.epoch_loop
         if self.lightning_module.automatic_optimization:
             step_counter = loop.automatic_optimization.optim_progress.optimizer.step
-            # The loggers number their entries by this counter. The Trainer adds one to it later.
+            # `_batches_that_stepped` numbers the loggers' entries. The Trainer adds one later.
             loop._batches_that_stepped = step - 1
         else:
             step_counter = loop.manual_optimization.optim_step_progress

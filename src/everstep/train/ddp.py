@@ -159,13 +159,13 @@ class DistributedDataParallel(torch.nn.Module):
         a key that `state` lacks. Keys that only `state` has are loaded later.
         """
         local_state = self._save_state()
-        has_missing_keys = bool(local_state.keys() - state)
-        differing_keys = state.keys() ^ local_state.keys()
-        self._reducer.differing = sorted(differing_keys) if has_missing_keys else []
-        if has_missing_keys:
+        keys_only_in_module = local_state.keys() - state
+        if keys_only_in_module:
             # The script may be about to change the module, such as by pruning. So the next forward
             # pass calls `_load` again, and reports the keys in `differing` if they still differ.
+            self._reducer.differing = sorted(state.keys() ^ local_state.keys())
             return
+        self._reducer.differing = []
         # `copy.copy` keeps the `_metadata` attribute that torch sets on a state_dict.
         state = copy.copy(state)
         # Set aside the entries that the module lacks. They are loaded once the script creates them.

@@ -453,21 +453,23 @@ class ReplicaState:
         if not self.is_settled:
             # Build ends with the barrier, which yields the plan. Only a member without a lineage
             # must then Recover before it is settled.
-            if self.plan is None or self.lineage is not None:
-                return Build(self.quorum, self._claim())
-            rank = self.quorum.rank_of(self.member)
-            assert rank is not None
-            plan = self.plan
-            return Recover(
-                self.quorum,
-                plan.source_of[rank],
-                plan.lineage,
-                plan.donors_of(rank),
-                runs_along=rank in plan.partial,
-            )
+            if self.plan is not None and self.lineage is None:
+                return self._move_to_recover(self.quorum, self.plan)
+            return Build(self.quorum, self._claim())
         if self.phase is Phase.VOTING:
             return Compare(self.quorum) if self.deferred_vote is not None else Wait("the vote")
         return self._move_to_vote(self.quorum) if at_vote else Reduce(self.quorum, self.attempt)
+
+    def _move_to_recover(self, quorum: Quorum, plan: RecoveryPlan) -> Recover:
+        rank = quorum.rank_of(self.member)
+        assert rank is not None
+        return Recover(
+            quorum,
+            plan.source_of[rank],
+            plan.lineage,
+            plan.donors_of(rank),
+            runs_along=rank in plan.partial,
+        )
 
     def _claim(self) -> Claim:
         return Claim(
