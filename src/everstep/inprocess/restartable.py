@@ -195,6 +195,7 @@ class _Run:
     def __init__(self, options: restartable, function: Callable[[Attempt], object]) -> None:
         self._options = options
         self._function = function
+        # This holds the RANK and WORLD_SIZE that the process was started with.
         self._group = own_group()
         self._attempt = Attempt(first_rank=self._group.rank)
         self._inbox: queue.SimpleQueue[ToRank] = queue.SimpleQueue()

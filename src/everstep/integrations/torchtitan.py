@@ -364,7 +364,8 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
     def _write_if_first(self, curr_step: int, last_step: bool = False) -> bool:
         """Let the first group write a checkpoint if one is due. Return whether this group wrote.
 
-        `end` calls this after the Manager has stopped running, and checks `is_first` itself.
+        The trainer calls this while the Manager runs, and `end` calls it afterwards. `is_first` is
+        checked here only for the trainer, since `end` checks it before the call.
         """
         if self._manager.is_running and not self.is_first:
             return False

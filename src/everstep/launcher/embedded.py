@@ -115,7 +115,7 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
     meeting = settings.meeting
     is_private = is_loopback(meeting.lighthouse_bind)
     with contextlib.ExitStack() as stack:
-        # Two kinds of address are registered: a lighthouse on loopback, and this agent's door.
+        # Register `url` only if it is on loopback or, under failover, is this agent's door.
         if settings.token is not None and (is_private or meeting.failover is not Failover.OFF):
             local = LocalLighthouse(
                 url=url,

@@ -24,5 +24,6 @@ def line_for_lost_peer(error: BaseException) -> str:
     found = _GLOO_PEER_LOST.search(str(error)) if isinstance(error, RuntimeError) else None
     if found is None:
         return ""
+    # Quote Gloo's text from the word "Connection" to the end of that sentence.
     reason = found.string[found.start(1) : found.end()][:TEXT_CHARS_MAX]
     return f"everstep: this rank ends, because another rank is gone ({reason})\n"

@@ -78,7 +78,9 @@ class Site:
 
         `last_words` has the stack traces of each group's last failure.
         """
-        page, script, style = (self._files[name].decode() for name in FILES)
+        page = self._files["page.html"].decode()
+        script = self._files["page.js"].decode()
+        style = self._files["page.css"].decode()
         data = msgspec.json.encode({"summary": summary, "words": last_words}).decode()
         # With "<" escaped, no text from a training script can end the element that holds the data.
         data = data.replace("<", "\\u003c")

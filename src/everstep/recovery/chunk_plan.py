@@ -151,7 +151,7 @@ class ChunkPlan:
     ) -> bool:
         """Compare our digest of the chunk with the primary's. Return whether the chunk is done."""
         # If another donor has become the primary since this check was requested, `appoint` has
-        # cancelled the check. The digest is then the old primary's, and does not count.
+        # cancelled the check. `primary_digest` is then the old primary's, and does not count.
         if not self._finish_chunk(donor, chunk, now):
             return False
         if digest == primary_digest:

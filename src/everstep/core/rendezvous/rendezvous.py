@@ -448,6 +448,7 @@ class RendezvousMachine:
 
         if self._return_deadline is not None and self._rounds.are_all_back:
             self._return_deadline = None
+            # End the return window too, so that a later hello does not start the wait again.
             self._return_window_ends_at = now
         # This does nothing while the machine still waits for nodes from before a restart.
         return out + self._check_round("its nodes are back")
