@@ -242,6 +242,7 @@ class Comparison:
         layouts, first_steps, last_compared_steps, levelled_steps = gathered.T.tolist()
 
         # Take the latest step at which any member saw equal weights. A new member may know of none.
+        # Members that round differently compare no digests, so for them only the levelling counts.
         equal_at = max(levelled_steps) if max(levelled_steps) >= 0 else max(last_compared_steps)
         if equal_at >= 0:
             when = f"since a step between {equal_at} and {step}"

@@ -137,16 +137,15 @@ class SharedBuffers:
     def before_inner_pass(self) -> None:
         """Prepare for a direct call of the module, which bypasses the wrapper.
 
-        As under torch's DDP, such a call shares nothing. But if the script never calls the wrapper,
-        the buffers would never be shared at all. In that case the module gets the kept values.
-
-        The module's hook also calls this within each call of the wrapper. Nothing is left to do
-        then, since `before_wrapped_pass` has just run.
+        The module's hook also calls this within each call of the wrapper. That repeats no work,
+        since a step saves its buffers for a rollback only once.
         """
         self._is_inner_called = True
         if self._is_wrapper_called:
+            # As under torch's DDP, a direct call shares nothing. But it may change the buffers.
             self._save_for_rollback()
         else:
+            # Without calls of the wrapper, the kept values are the only way to share the buffers.
             self._apply_kept()
 
     @property

@@ -47,7 +47,9 @@ class SectionHandle:
         self.opened_at = 0
         # The Track writes into the row how often the section has run, and its longest recent
         # duration. The agent derives its hang timeouts from these two numbers.
-        self.track = Track(beats.publisher(row_start + page.R_COUNT, row_start + page.R_FLAGS))
+        # The Track also sets a flag in the row once the first durations, its warm-up, are over.
+        publish = beats.publisher(row_start + page.R_COUNT, flags_word=row_start + page.R_FLAGS)
+        self.track = Track(publish)
         self._times_closed = 0
         # For speed, the Track is told of a duration only if it exceeds `_threshold_ns`, or ends
         # after the time `_refresh_at` (in ns). `Track.note` returns the next values of both.

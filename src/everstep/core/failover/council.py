@@ -334,13 +334,13 @@ class Council:
             return view.asked_at in view.endpoints and self._config.is_at_endpoint
         if view.asked_at not in self._endpoints:
             return False
-        # We are A: we have polled our endpoint. If the sender listens at its own, it is B.
-        # Otherwise it is some other node of its job, and there are two cases:
-        # - We remember no voters, so we are new. A new node may be given any living node of the job
-        #   as its endpoint, so we accept the sender.
-        # - We remember voters, so we have been in our job, and our job knows our endpoints. The
-        #   sender knows none of them, so its machine now runs another job.
-        return view.is_at_endpoint or not self._config.remembered
+        if view.is_at_endpoint:
+            # We are A: we have polled our endpoint, and the sender listens at its own.
+            return True
+        # If we remember voters, we have been in our job, and our job knows our endpoints. The
+        # sender knows none of them, so its machine now runs another job. If we remember no voters,
+        # we are new, and may have been given any living node of the job as our endpoint.
+        return not self._config.remembered
 
     def _gives_way_to(self, council: str, view: View) -> bool:
         """Return whether this agent is to join `council`, and leave its own if it has one."""

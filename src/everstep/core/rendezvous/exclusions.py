@@ -28,7 +28,7 @@ class _Loss(NamedTuple):
 
 
 class Exclusions:
-    """The excluded machines of one job. The rendezvous of all its groups share one such object."""
+    """The excluded machines of one job. Each group's rendezvous uses this same object."""
 
     def __init__(self) -> None:
         self._reasons: dict[str, str] = {}
