@@ -149,6 +149,8 @@ class Orders:
             return links
         rows: Any = self.book.status(time.monotonic())["groups"]
         if name in rows:
+            # The command is stored in pieces. The entry "next" has them joined into one text, with
+            # a placeholder for the lighthouse's address.
             command = as_entries(rows[name]["command"])["next"]
             raise LookupError(
                 f"the `everstep run` of {_display_name(name)} has ended. "

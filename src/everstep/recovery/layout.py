@@ -86,7 +86,8 @@ def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]
                 f"{type(name).__name__}"
             )
     tensors: dict[str, torch.Tensor] = {}
-    return msgspec.msgpack.encode(_packed(dict(state), "", 0, tensors)), tensors
+    tree = _packed(dict(state), path="", depth=0, tensors=tensors)
+    return msgspec.msgpack.encode(tree), tensors
 
 
 class _CheckOnly(dict[str, torch.Tensor]):
@@ -96,7 +97,7 @@ class _CheckOnly(dict[str, torch.Tensor]):
 def check_travels(state: Mapping[str, object]) -> None:
     """Raise ConfigError if the state cannot be sent. This copies no tensor and no large array."""
     tensors = _CheckOnly()
-    _packed(dict(state), "", 0, tensors)
+    _packed(dict(state), path="", depth=0, tensors=tensors)
     for number, (path, tensor) in enumerate(tensors.items()):
         # `_locate` raises ConfigError if the tensor's storage has been freed.
         _locate(number, path, local_of(tensor))
@@ -141,7 +142,8 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
     if type(value) is complex:
         return pack(COMPLEX, (value.real, value.imag))
     if type(value) is range:
-        return pack(RANGE, _packed_items((value.start, value.stop, value.step), path, 0, tensors))
+        numbers = (value.start, value.stop, value.step)
+        return pack(RANGE, _packed_items(numbers, path, depth=0, tensors=tensors))
     if isinstance(value, torch.Tensor):
         # Make the path unique. `{"a.b": x}` and `{"a": {"b": y}}` both give the path "a.b".
         while path in tensors:
@@ -250,7 +252,7 @@ def _packed_array(value: object, path: str, tensors: dict[str, torch.Tensor]) ->
     little_endian = array.astype(array.dtype.newbyteorder("<"), copy=False)
     if array.nbytes > ARRAY_BYTES_MAX:
         data = torch.from_numpy(little_endian.flatten().view(numpy.uint8))
-        packed_data = _packed(data, join(path, "bytes"), 0, tensors)
+        packed_data = _packed(data, join(path, "bytes"), depth=0, tensors=tensors)
         return pack(LARGE_ARRAY, (little_endian.dtype.str, array.shape, packed_data))
     is_scalar = type(value) is not numpy.ndarray
     return pack(ARRAY, (little_endian.dtype.str, array.shape, little_endian.tobytes(), is_scalar))

@@ -425,26 +425,31 @@ class Agents:
         out: list[Effect] = []
         for member, cause in self._state.left_out.items():
             self._book.left_out.add(member.replica_id)
-            peer = self._roster.of(member)
             if cause not in NOT_FENCED:
-                # The process may have said Hello under a new incarnation since, and must then be
-                # spared. So select only the workers that still belong to `peer`. If `peer` is None,
-                # those are the workers that no Hello has claimed.
-                workers = [
-                    worker
-                    for worker in self._state.workers_of(member)
-                    if worker and self._roster.running_as(worker) is peer
-                ]
-                if peer is None:
-                    # This lighthouse knows the member only from the journal, and the member may
-                    # hold newer state than the journal shows. So it is killed only if it evidently
-                    # hangs: its agent has connected, while the member itself has not.
-                    workers = [worker for worker in workers if worker in self._book.agent_of]
+                workers = self._workers_to_kill(member)
                 if cause is not Cause.SUPERSEDED:
                     self._note_how_others_went_on(member)
                 out += self._fence(self._book.condemn(workers, self._state.history))
         self._state.left_out.clear()
         return out
+
+    def _workers_to_kill(self, member: MemberId) -> list[str]:
+        """Return the workers of a left-out member that must be killed.
+
+        A worker that has since said Hello under a new incarnation is spared.
+        """
+        peer = self._roster.of(member)
+        workers = [worker for worker in self._state.workers_of(member) if worker]
+        if peer is not None:
+            return [worker for worker in workers if self._roster.running_as(worker) is peer]
+        # This lighthouse knows the member only from the journal, and the member may hold newer
+        # state than the journal shows. So a worker is killed only if it evidently hangs: it has not
+        # said Hello, although its agent has connected.
+        return [
+            worker
+            for worker in workers
+            if self._roster.running_as(worker) is None and worker in self._book.agent_of
+        ]
 
     def _fence_on_reconnect(self, workers: Iterable[str]) -> list[Effect]:
         """Tell a reconnected agent to kill the workers that the job has gone on without.
@@ -482,14 +487,19 @@ class Agents:
         if workers:
             self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
         # If no connected agent runs the member's workers, and none has reported their end, the node
-        # is probably dead. But a member that has not said Hello to this lighthouse may have been
-        # restarted under new worker names. Its node is reported as lost only after a failover
-        # (`agent_not_heard_from`), because a dead node is the likeliest cause of a failover.
-        expects_agent = (
-            self._roster.of(member) is not None or member in self._book.agent_not_heard_from
-        )
-        if workers and expects_agent and link is None and not self._book.why_ended(workers):
+        # is probably dead.
+        is_agent_missing = link is None and not self._book.why_ended(workers)
+        if workers and is_agent_missing and self._expects_agent(member):
             self._report_node_lost(group)
+
+    def _expects_agent(self, member: MemberId) -> bool:
+        """Return whether an agent would have reported the member's workers, if their node lived."""
+        if self._roster.of(member) is not None:
+            return True
+        # The member has not said Hello to this lighthouse, so it may have been restarted under new
+        # worker names. Its agent is expected only after a failover, because a dead node is the
+        # likeliest cause of a failover.
+        return member in self._book.agent_not_heard_from
 
     def _report_node_lost(self, group: str) -> None:
         what = f"group {group} died (its node cannot be reached)"

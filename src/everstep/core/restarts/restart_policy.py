@@ -387,7 +387,7 @@ class RestartMachine:
             assert gone.code is not None
             return self._give_up(group, gone.code, why, "it asks not to be started again", now)
         if gone.would_fail_again and group.has_never_trained:
-            code = CODE_DO_NOT_RESTART if self._config.budget.allows_restarts else CODE_FAILED
+            code = _give_up_code(self._config.budget.allows_restarts)
             then = "no restart: it would fail again"
             return self._give_up(group, code, why, then, now, ends_job=True)
         if self._config.policy is RestartPolicyName.MIN_HEALTHY and not group.is_closed:
@@ -399,14 +399,11 @@ class RestartMachine:
                 ReportFailure(group.name, why, "no restart while enough nodes are healthy"),
                 ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
-        # A job without replica groups runs as one group, whose name is "".
-        is_replica_group = group.name != ""
-        # The budget gives up a group that keeps raising the same exception before its first step. A
-        # script without an es.Manager never reports a step, so it would always seem to be before
-        # its first step. Its exception is therefore not passed on. The script of a replica group
-        # is taken to count steps, even if it has failed before it made its es.Manager.
-        counts_steps = is_replica_group or gone.steps is not None
-        return self._ask_budget(group, why, now, gone.raised if counts_steps else "")
+        # The budget gives up a group that keeps raising the same exception before its first step.
+        # A script that counts no steps always seems to be before its first step, so the budget is
+        # not told its exception.
+        raised = gone.raised if _counts_steps(group, gone) else ""
+        return self._ask_budget(group, why, now, raised)
 
     def _on_closed(self, group: _Group, closed: Closed, now: float) -> list[RestartAction]:
         group.is_closed = True
@@ -517,8 +514,7 @@ class RestartMachine:
         ran_s = now - group.started_at
         answer = self._budget.ask(group.name, ran_s, group.steps, group.reached, raised)
         if isinstance(answer, Exhausted):
-            # If no restarts were allowed, the node exits with the same code as torchrun would.
-            code = CODE_DO_NOT_RESTART if answer.were_restarts_allowed else CODE_FAILED
+            code = _give_up_code(answer.were_restarts_allowed)
             return self._give_up(group, code, why, answer.why, now)
         return self._restart_after_failure(group, why, answer, now)
 
@@ -667,6 +663,24 @@ class RestartMachine:
         if group.link_lost_at is None or not group.is_in_round or group.alive:
             return None
         return group.link_lost_at + self._config.lighthouse_timeout_s
+
+
+def _counts_steps(group: _Group, gone: WorkerGone) -> bool:
+    """Return whether the worker's script counts steps, as a script with an es.Manager does.
+
+    The script of a replica group is taken to do so, even if it failed before it made its Manager.
+    """
+    # A job without replica groups runs as one group, whose name is "".
+    is_replica_group = group.name != ""
+    return is_replica_group or gone.steps is not None
+
+
+def _give_up_code(were_restarts_allowed: bool) -> int:
+    """Return the exit code of a group that is given up.
+
+    A node that was never allowed to restart its workers exits with the same code as torchrun would.
+    """
+    return CODE_DO_NOT_RESTART if were_restarts_allowed else CODE_FAILED
 
 
 def _closed_by_others(closed: Closed, default_code: int = CODE_FAILED) -> _Outcome:

@@ -350,7 +350,8 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     then: Advice = ("Then",)
     if report.get("can_restart"):
         then = advice("Then run `", restart_command(job_id, record.name), "`. Or")
-    # The advice says to wait a minute, as the group's rendezvous stays closed for `closed_kept_s`.
+    # The group's rendezvous stays closed for a minute (`closed_kept_s` in rendezvous_nodes.py), so
+    # the advice says to wait that long.
     return advice(
         f"`everstep run` does not start it again ({record.agent_action}). Fix the cause. ",
         then,

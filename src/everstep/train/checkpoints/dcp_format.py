@@ -256,10 +256,10 @@ class TensorLoader:
 
     def fill(self, index: MetadataIndex, data: bytes) -> None:
         """Copy the slices that this rank needs from one part into its tensors."""
-        # If the checkpoint was sharded in another way, a slice may be smaller than the saved box.
-        saved = parse_part(data)
+        saved_box = parse_part(data)
         for item in self.needed_parts[index]:
-            box = saved
+            # If the checkpoint was sharded in another way, this rank may need less than the box.
+            needed = saved_box
             for dimension, offset in enumerate(item.storage_offsets):
-                box = box.narrow(dimension, offset, item.lengths[dimension])
-            self._planner.resolve_tensor(item).detach().copy_(box)
+                needed = needed.narrow(dimension, offset, item.lengths[dimension])
+            self._planner.resolve_tensor(item).detach().copy_(needed)
