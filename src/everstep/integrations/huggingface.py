@@ -69,7 +69,7 @@ def prepare(trainer: Any, **manager: Any) -> None:
             raise ConfigError(
                 f"everstep.integrations.huggingface does not work with {name}: switch it off"
             )
-    # The constructor puts its own methods into the trainer, which keeps the object alive.
+    # The _ReplicaGroup installs its methods in the trainer, so no other reference is needed.
     _ReplicaGroup(trainer, make_manager(args.device, manager))
 
 
@@ -258,6 +258,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
         def write() -> None:
             original(*args, **kwargs)
+            # The engine reads `saved_at` to report the age of the newest checkpoint.
             self.saved_at = time.monotonic()
 
         write_on_main(self.manager, self._set_trainer_main, write)

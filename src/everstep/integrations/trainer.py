@@ -86,14 +86,15 @@ def write_on_main(
                 write()
         return is_main
 
-    # If the first group does not answer, every other group calls the lambda. Only one of them may
-    # write, so the lambda checks whether its group is the first by then.
-    is_written = engine_of(manager).run_in_first_group(
-        lambda: write_if(manager.participating_rank() == 0)
-    )
-    # Nobody has written if the first group has died and the lighthouse has not noticed yet, since
-    # `participating_rank` still counts the dead group. But `run_in_first_group` has found that
-    # group dead, and has set `is_main` in the next group.
+    def write_if_first() -> bool:
+        # If the first group does not answer, `run_in_first_group` calls this function in every
+        # other group. Only one of them may write.
+        return write_if(is_main=manager.participating_rank() == 0)
+
+    is_written = engine_of(manager).run_in_first_group(write_if_first)
+    # `participating_rank` counts a dead first group until the lighthouse notices the death. So
+    # it may be that nobody has written. In that case the next group writes now, since
+    # `run_in_first_group` has already set its `is_main`.
     if not is_written and manager.is_main:
         write_if(is_main=True)
 

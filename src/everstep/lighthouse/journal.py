@@ -136,7 +136,7 @@ class StateDir:
         """
         for path in sorted(self._path.glob("job-*.journal")):
             try:
-                record = Journal(path, None).load()
+                record = Journal(path, job_id=None).load()
             except ConfigError as error:
                 log.error("a job will be refused: %s", error)
                 continue

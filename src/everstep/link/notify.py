@@ -104,13 +104,14 @@ class Sender:
     def _deliver_with_retries(self, notification: Notification) -> None:
         title = notification.alarm.title
         for retries_done, pause_s in enumerate((*RETRY_PAUSES_S, None)):
-            # The last try has no pause, and is not repeated. Once the Sender is closing there is no
-            # time for long pauses: a first try is repeated at once, and a later try not at all.
-            may_retry = pause_s is not None and (retries_done == 0 or not self._is_closing.is_set())
+            is_last_try = pause_s is None
+            # A Sender that is closing has time for only one retry.
+            may_retry = not is_last_try and (retries_done == 0 or not self._is_closing.is_set())
             try:
                 deliver(self._receiver, notification)
             except NotDelivered as error:
                 if error.is_retryable and may_retry:
+                    # The pause ends at once if the Sender is closing.
                     self._is_closing.wait(pause_s)
                     continue
                 log.warning("not notified that %s: the receiver of --notify %s", title, error)

@@ -352,7 +352,7 @@ class Checkpointer(Checkpoints):
         if self._has_save_to_begin:
             # Rank 0 decides when a checkpoint is due, and does so only after the previous save has
             # completed or failed there. On another rank that save may still run, for example
-            # because its storage hangs. Nobody waits for it any more, so cancel it.
+            # because its storage hangs. Rank 0 no longer needs its data, so cancel that save.
             if self._latest_save is not None:
                 self._latest_save.cancel()
             with _not_a_hang():
@@ -405,6 +405,7 @@ class Checkpointer(Checkpoints):
             why = self._latest_save.failure
             text = f"the job's last checkpoint, of step {last_step}, was not written: {why}"
             self._failure = f"everstep: {text}" if why else None
+            # After a successful save, the empty text clears any earlier note of a failure.
             is_reported_by_agent = agent_notes.note_unsaved(text if why else "")
             atexit.unregister(_print_failure)
             if self._failure and not is_reported_by_agent:

@@ -121,9 +121,13 @@ class Optimizer(torch.optim.Optimizer):
                 loss = closure()
         if self._changes_nothing():
             self._optimizer.step()
-            why = "this step changed no weight: it only made the optimizer's state"
-            step = self._engine.current_step()
-            return StepResult(False, step, self._engine.num_participants(), why, loss)
+            return StepResult(
+                committed=False,
+                step=self._engine.current_step(),
+                participants=self._engine.num_participants(),
+                why="this step changed no weight: it only made the optimizer's state",
+                loss=loss,
+            )
         # The script may have made or changed this optimizer since the forward pass. If so, it must
         # still load its part of the state that came from another group or from a checkpoint.
         self._engine.live_state.load_late()

@@ -308,8 +308,7 @@ class JobState:
         self.began_at = 0.0
         self.missed: dict[str, Missed] = {}
         # Some group may hold state, but its name is unknown. This also prevents a new history.
-        # `record.forgotten` stores the names in `missed`. Without any names, it is () if this flag
-        # is set, and None otherwise.
+        # A record says so with an empty tuple in `forgotten`, its list of the missed groups.
         self.are_holders_unknown = is_journal_damaged or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
         self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
