@@ -693,7 +693,8 @@ def demo(args: Namespace) -> None:
         "--checkpoints",
         type=_path,
         metavar="PATH",
-        help="The script's folder for checkpoints. An empty disk that can fail covers it.",
+        help="The script's folder for checkpoints. The campaign mounts an empty disk over it, "
+        "and makes that disk fail.",
     ),
     option(
         "--save-every",

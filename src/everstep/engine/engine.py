@@ -540,7 +540,7 @@ class Engine:
         self.stepper.recovery.save_if_due()
         return True
 
-    def ends_epoch(self, is_over: bool) -> bool:
+    def try_end_epoch(self, is_over: bool) -> bool:
         """Return whether an epoch's loop ends here, as `ends_loop` does, but write no checkpoint.
 
         After the loop, the script may step a scheduler for this epoch, or note its best loss. A job

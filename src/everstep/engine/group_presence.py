@@ -116,7 +116,7 @@ class RankPresence(Presence):
     # ---- where the ranks find their leader
 
     @functools.cached_property
-    def _meeting_store(self) -> Store:
+    def _address_store(self) -> Store:
         """The torch Store in which the leader publishes its address for the followers."""
         group = self._settings.group
         if group.store is not None:
@@ -139,7 +139,7 @@ class RankPresence(Presence):
 
     @property
     def _leader_entry(self) -> str:
-        """The key under which the leader publishes its address in `_meeting_store`."""
+        """The key under which the leader publishes its address in `_address_store`."""
         return f"everstep/{self._settings.group.namespace}/{self._settings.replica_group_id}"
 
     def _auth_key(self, secret: str) -> bytes:
@@ -157,7 +157,7 @@ class RankPresence(Presence):
         this again before each try to connect.
         """
         try:
-            entry = self._meeting_store.get(self._leader_entry)
+            entry = self._address_store.get(self._leader_entry)
             address, secret, siblings_store = entry.decode().split()
         except RuntimeError as error:  # includes torch's DistStoreError
             raise TimeoutError(f"the leader has published no address: {str(error)[:200]}") from None
@@ -264,7 +264,7 @@ class LeaderPresence(RankPresence):
     _channel: GroupServer | None = None
     # The exception that has ended the script, if any. The followers are told of it.
     _ended_by: BaseException | None = None
-    # The ranks exchange values through this store. `_meeting_store` only tells them where it is.
+    # The ranks exchange values through this store. `_address_store` only tells them where it is.
     _siblings_store: HostedStore | None = None
 
     def _start(self) -> None:
@@ -274,8 +274,8 @@ class LeaderPresence(RankPresence):
         self._siblings_store = HostedStore(self._own_host(), self._auth_key(secret))
         store = self._siblings_store.address
         self._connect_siblings(store, self._auth_key(secret))
-        # Only a process that can read `_meeting_store` learns the secret, and so can connect.
-        self._meeting_store.set(self._leader_entry, f"{address} {secret} {store}")
+        # Only a process that can read `_address_store` learns the secret, and so can connect.
+        self._address_store.set(self._leader_entry, f"{address} {secret} {store}")
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + STARTUP_MARGIN_S)
         if missing:
             raise GroupFailed(

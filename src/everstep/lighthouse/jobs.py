@@ -63,20 +63,20 @@ class Jobs:
     The LinkServer (link/server.py) calls `admit`, `opened`, `message` and `closed`. The links of
     agents go to `rendezvous` instead.
 
-    If `state` is None, the jobs have no journals and are kept in memory only. Under failover,
+    If `journals` is None, the jobs have no journals and are kept in memory only. Under failover,
     `doors` returns the agents' addresses, beginning with the agent that runs this lighthouse.
     """
 
     def __init__(
         self,
         settings: LighthouseSettings,
-        state: Journals | None,
+        journals: Journals | None,
         new_machine: NewMachine = make_machine,
         doors: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         self._settings = settings
         self._new_machine = new_machine
-        self._state = state
+        self._journals = journals
         self._doors = doors
         self._server: LinkServer | None = None
         self._jobs: dict[str, LighthouseJob] = {}
@@ -311,7 +311,7 @@ class Jobs:
 
     def _start(self, job_id: str) -> None:
         assert self._server is not None
-        journal = self._state.journal(job_id) if self._state is not None else None
+        journal = self._journals.journal(job_id) if self._journals is not None else None
         record = journal.load() if journal is not None else self._records_of_crashed.get(job_id)
         is_journal_damaged = journal is not None and bool(journal.why_lost)
         machine = self._new_machine(job_id, self._settings, record, is_journal_damaged)
@@ -374,7 +374,7 @@ class Jobs:
         assert self._server is not None
         if self._jobs.get(job.job_id) is job:
             del self._jobs[job.job_id]
-        if job.record is not None and self._state is None:
+        if job.record is not None and self._journals is None:
             self._records_of_crashed[job.job_id] = job.record
         for link in list(job.open_links):
             self._job_of.pop(link, None)

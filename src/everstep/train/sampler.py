@@ -634,7 +634,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if self._used:
             return False
         is_job_in_later_epoch = self._job_epoch > self._loop_epoch
-        return self._engine.ends_epoch(is_job_in_later_epoch)
+        return self._engine.try_end_epoch(is_job_in_later_epoch)
 
     def _is_next_block(self, block: list[int]) -> bool:
         """Return whether this is the block that this rank takes next."""

@@ -127,7 +127,7 @@ class Founding:
             return ""
         if way_out.has_just_begun(state, now):
             return way_out.JUST_BEGUN
-        if text_about_missed := way_out.waiting(state, now):
+        if text_about_missed := way_out.describe_missed(state, now):
             return f"{text_about_missed}. Nothing begins beside them"
         if state.strangers:
             return "the lighthouse is learning about the job from the groups that hold its state"

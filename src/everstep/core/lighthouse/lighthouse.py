@@ -18,7 +18,7 @@ from everstep.core.lighthouse.failure_detector import Doubt, Suspicion
 from everstep.core.lighthouse.founding import JOB_FINISHED, SIGNS_OF_DEATH, Founding
 from everstep.core.lighthouse.lighthouse_state import JobConfig, JobState, Peer
 from everstep.core.lighthouse.pace import Pace, Stragglers
-from everstep.core.lighthouse.progress import ProgressJudge, is_running_script
+from everstep.core.lighthouse.progress import ProgressJudge, is_busy_in_script
 from everstep.core.lighthouse.reconfiguration import Reconfigurer
 from everstep.core.lighthouse.strangers import Strangers
 from everstep.core.messages import (
@@ -282,8 +282,8 @@ class LighthouseMachine:
         out: list[Effect] = []
         # A joiner is not proposed while its script still computes, or while it is *away*: it has
         # stepped aside, and is not ready for another try. This heartbeat may end either condition.
-        was_not_ready = peer.is_away or is_running_script(peer.heartbeat)
-        has_become_ready = was_not_ready and not (beat.is_away or is_running_script(beat))
+        was_not_ready = peer.is_away or is_busy_in_script(peer.heartbeat)
+        has_become_ready = was_not_ready and not (beat.is_away or is_busy_in_script(beat))
         peer.heartbeat = beat
         peer.is_away = beat.is_away
         self._books.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
@@ -718,5 +718,5 @@ class LighthouseMachine:
     def _why_waiting(self, now: float) -> str:
         state = self._state
         if state.round is not None:
-            return way_out.waiting(state, now) or state.round.why_undecided
+            return way_out.describe_missed(state, now) or state.round.why_undecided
         return self._founding.why_nothing_begins(now) or self._founding.why_waiting

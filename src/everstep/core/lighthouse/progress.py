@@ -143,7 +143,7 @@ class ProgressJudge:
             return None
         deadlines = []
         for laggard in self._laggards.values():
-            if not is_running_script(laggard.beat):
+            if not is_busy_in_script(laggard.beat):
                 return None
             if not laggard.is_probed:
                 deadlines.append(self._awaited_since(laggard) + self.limit_of(laggard.beat))
@@ -240,7 +240,7 @@ class ProgressJudge:
 
     def _is_past_limit(self, laggard: _Laggard) -> bool:
         beat = laggard.beat
-        return is_running_script(beat) and beat.activity_s >= self.limit_of(beat)
+        return is_busy_in_script(beat) and beat.activity_s >= self.limit_of(beat)
 
 
 def _is_newcomer(laggard: _Laggard) -> bool:
@@ -249,6 +249,6 @@ def _is_newcomer(laggard: _Laggard) -> bool:
     return beat.steps < STEPS_ENOUGH and beat.activity is Activity.COMPUTING and not beat.section
 
 
-def is_running_script(beat: Heartbeat) -> bool:
+def is_busy_in_script(beat: Heartbeat) -> bool:
     """Return whether the member is computing or evaluating, and is in no section."""
     return beat.activity in SCRIPT_ACTIVITIES and not beat.section

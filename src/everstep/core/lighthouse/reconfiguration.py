@@ -26,7 +26,7 @@ from everstep.core.lighthouse.decision import (
 )
 from everstep.core.lighthouse.founding import SIGNS_OF_DEATH
 from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, OpenRound, Peer
-from everstep.core.lighthouse.progress import is_running_script
+from everstep.core.lighthouse.progress import is_busy_in_script
 from everstep.core.messages import (
     Cause,
     Effect,
@@ -351,7 +351,7 @@ class Reconfigurer:
             case Lost(is_unused=True):
                 return self._abandon_founding()
             case Lost():
-                return self._tell_why_undecided(way_out.waiting(state, now) or NOBODY_HOLDS)
+                return self._tell_why_undecided(way_out.describe_missed(state, now) or NOBODY_HOLDS)
             case Won(survivors) if self._risks_evicting_last_holder(survivors):
                 # Wait. Within `link_grace_s` the survivors connect again, or become suspects too.
                 return []
@@ -728,7 +728,7 @@ class Reconfigurer:
                 continue
             # An evicted process says Hello again at once, from its link thread, while its script
             # may still be compiling. If it were let in now, the members would wait for it again.
-            is_still_busy = is_running_script(peer.heartbeat)
+            is_still_busy = is_busy_in_script(peer.heartbeat)
             # A joiner that is *away* has stepped aside, and is not ready for another try.
             if is_still_busy or peer.is_away:
                 continue

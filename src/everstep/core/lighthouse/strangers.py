@@ -365,7 +365,7 @@ class Strangers:
             strangers = [s for s in strangers if not state.served.continues(s.branch)]
             if not strangers or not self._are_all_members_overdue(now):
                 reason = "the lighthouse waits for the groups of the newest quorum that it knows"
-                return None, way_out.waiting(state, now) or reason
+                return None, way_out.describe_missed(state, now) or reason
         branch = self._newest_branches(strangers)[0]
         quorum = self._quorum_of(branch)
         if quorum is None or not self._is_complete(quorum, branch, now):
@@ -373,7 +373,7 @@ class Strangers:
                 f"the lighthouse goes on from quorum {branch.newest} "
                 "once it has heard from all of that quorum's members"
             )
-            return None, way_out.waiting(state, now) or reason
+            return None, way_out.describe_missed(state, now) or reason
         came_at = min(stranger.came_at for stranger in strangers)
         is_in_record = state.has_issued(branch.lighthouse, branch.newest)
         # If the record knows the strangers' quorum, the job may have gone on without them and saved

@@ -95,7 +95,7 @@ def has_just_begun(state: JobState, now: float) -> bool:
     return is_any_group_missed or is_nobody_connected
 
 
-def waiting(state: JobState, now: float) -> str:
+def describe_missed(state: JobState, now: float) -> str:
     """Return which groups are missed and what to do about it; "" if nobody is.
 
     While those groups still have time to connect, the text names no command.

@@ -142,14 +142,14 @@ class Pruner:
             on_progress()
             self._storage.delete(f"{checkpoint.folder}/{name}")
         # `sizes` lists every file in the folder. If a user has added one, the folder stays.
-        if len(names) == len(checkpoint.sizes):
+        if len(names) == len(checkpoint.size_by_file):
             self._storage.delete_if_empty(checkpoint.folder)
         return True
 
 
 def _deletable_files(checkpoint: Checkpoint) -> list[str]:
     """Return the names of the files in the checkpoint's folder, except those that a user added."""
-    return [name for name in checkpoint.sizes if files.is_checkpoint_file(name)]
+    return [name for name in checkpoint.size_by_file if files.is_checkpoint_file(name)]
 
 
 def _kind_of(checkpoint: Checkpoint, job: str) -> _Kind:

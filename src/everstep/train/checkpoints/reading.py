@@ -45,7 +45,7 @@ class Checkpoint:
     def __init__(self, storage: Storage, folder: str, sizes: Mapping[str, int]) -> None:
         self._storage = storage
         self.folder = folder
-        self.sizes = sizes
+        self.size_by_file = sizes
         self.url = storage.url_of(folder)
 
     @classmethod
@@ -55,19 +55,19 @@ class Checkpoint:
 
     @property
     def is_complete(self) -> bool:
-        return METADATA in self.sizes
+        return METADATA in self.size_by_file
 
     @property
     def was_completed(self) -> bool:
         """Whether the checkpoint was ever completed, even if it has lost its `.metadata` since."""
         # A save writes its Proof before `.metadata`, and deletes its Intent after `.metadata`. So a
         # Proof with an Intent may be an unfinished save, but a Proof without one is not.
-        has_proof = bool(files.proofs_among(self.sizes))
-        return self.is_complete or (has_proof and not files.intents_among(self.sizes))
+        has_proof = bool(files.proofs_among(self.size_by_file))
+        return self.is_complete or (has_proof and not files.intents_among(self.size_by_file))
 
     @property
     def is_noted_as_damaged(self) -> bool:
-        return files.DAMAGE_NOTE in self.sizes
+        return files.DAMAGE_NOTE in self.size_by_file
 
     def note_damage(self, damage: str) -> None:
         """Write DAMAGE_NOTE, which informs users and keeps later jobs from deleting the files."""
@@ -80,7 +80,7 @@ class Checkpoint:
         # Suppose that a job found this checkpoint damaged, resumed from an older one, and saved
         # this step again. The folder then has two Proofs, and two sets of data files. The read has
         # covered only the new set, so the note must stay, to protect the damaged set.
-        was_saved_again = len(files.proofs_among(self.sizes)) > 1
+        was_saved_again = len(files.proofs_among(self.size_by_file)) > 1
         if self.is_noted_as_damaged and not was_saved_again:
             with contextlib.suppress(StorageFailed):
                 self._storage.delete(f"{self.folder}/{files.DAMAGE_NOTE}")
@@ -91,7 +91,7 @@ class Checkpoint:
         A complete checkpoint without such files gets the job name EARLIER_RELEASE.
         """
         jobs = {proof.job for proof in self._proofs()}
-        for name in files.intents_among(self.sizes):
+        for name in files.intents_among(self.size_by_file):
             jobs.add(files.decode(self._read(name), Intent, f"{self.url}/{name}").job)
         if self.is_complete and not jobs:
             # Either an earlier release or another tool wrote these files. Only Everstep writes a
@@ -156,7 +156,7 @@ class Checkpoint:
             return _Index(dcp_format.parse_metadata(data), proof=None)
 
     def _proofs(self) -> list[Proof]:
-        names = files.proofs_among(self.sizes)
+        names = files.proofs_among(self.size_by_file)
         return [files.decode(self._read(name), Proof, f"{self.url}/{name}") for name in names]
 
     def _manifest(self, rank: int) -> Manifest:
@@ -200,11 +200,11 @@ class Checkpoint:
         name, start = places[0].relative_path, places[0].offset
         end = places[-1].offset + places[-1].length
         # The listing may be out of date, so renew it before calling the file too short.
-        if self.sizes.get(name, 0) < end:
-            self.sizes = self._storage.list(self.folder)
-        if name in self.sizes and self.sizes[name] < end:
+        if self.size_by_file.get(name, 0) < end:
+            self.size_by_file = self._storage.list(self.folder)
+        if name in self.size_by_file and self.size_by_file[name] < end:
             raise Damaged(
-                f"{name} is cut short: it has {self.sizes[name]} bytes, not {end} or more"
+                f"{name} is cut short: it has {self.size_by_file[name]} bytes, not {end} or more"
             )
         data = self._read(name, start, end)
         parts = []
