@@ -365,7 +365,10 @@ class Engine:
         the script may still be setting the part up, as by making a scheduler for an optimizer.
         """
         so_far = self.step_so_far
-        if so_far.has_forward or so_far.has_gradients or not self.modules.wrapped_so_far:
+        has_run_forward = so_far.has_forward or so_far.has_gradients
+        # Only a wrapped module tells the engine of its forward pass.
+        is_forward_ahead = not has_run_forward and self.modules.wrapped_so_far > 0
+        if not is_forward_ahead:
             self.live_state.load_if_late(name)
 
     def add_optimizer(self, name: str, prepare: Callable[[], object]) -> str:
@@ -693,8 +696,9 @@ class Engine:
     def _prepare_vote(self, turn: str) -> None:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
         self._handle_missing_entrance()
-        # At the first vote after a transfer, this raises if the script has not registered all parts
-        # of the state. A group that runs along or sits out is exempt: it may register them later.
+        # After a transfer, the received state is kept for parts that the script registers late.
+        # Drop that state now, and raise if a part is still not registered. A group that runs along
+        # or sits out gets no error, since it may register the part later.
         self.live_state.drop_recovered(runs_along=self._steps_to_sit_out > 0 or self.runs_along_now)
         self._entrances.step_made()
         self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP

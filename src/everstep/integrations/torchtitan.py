@@ -362,18 +362,17 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         self.is_first = is_first
 
     def _write_if_first(self, curr_step: int, last_step: bool = False) -> bool:
-        """Let the first group write a checkpoint if one is due. Return whether this group wrote.
-
-        The trainer calls this while the Manager runs, and `end` calls it afterwards. `is_first` is
-        checked here only for the trainer, since `end` checks it before the call.
-        """
-        if self._manager.is_running and not self.is_first:
+        """Let the first group write a checkpoint if one is due. Return whether this group wrote."""
+        if not self._manager.is_running:
+            # The caller is `end`, which has checked `is_first` already.
+            return self._write_if_due(curr_step, last_step)
+        if not self.is_first:
             return False
-        section: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
-        if self._manager.is_running:
-            section = self._manager.section("checkpoint")
-        with section:
-            has_written = bool(self._original_save(curr_step, last_step))
+        with self._manager.section("checkpoint"):
+            return self._write_if_due(curr_step, last_step)
+
+    def _write_if_due(self, curr_step: int, last_step: bool) -> bool:
+        has_written = bool(self._original_save(curr_step, last_step))
         if has_written:
             self._saved_step = curr_step
         return has_written

@@ -215,13 +215,14 @@ class Access:
         """
         endpoints = self._settings.meeting.endpoints
         if standing.leader is None:
-            # At a foreign address, something other than a failover agent of this job answers.
+            # `standing.foreign` has the addresses that answer, but not as this job's council.
             address = next(endpoint for endpoint in endpoints if endpoint in standing.foreign)
             if self._settings.meeting.failover is Failover.ON:
                 log.info("no failover: at %s, %s", address, standing.reasons[address])
         else:
-            # Connect to the leader, if possible at the address that the user gave. The first
-            # endpoint counts as the leader's if the job answers there and has a single voter.
+            # Connect to the leader, if possible at the address that the user gave. An agent at an
+            # endpoint offers to be a voter, and a council's only voter is its leader. So with one
+            # voter, the agent that answers at the first endpoint is taken to be the leader.
             first_endpoint = endpoints[0]
             # `standing.reasons` has an entry for each address at which the job was not found.
             is_job_there = first_endpoint not in standing.reasons

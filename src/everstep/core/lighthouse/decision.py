@@ -169,7 +169,8 @@ def contradicting(reports: Sequence[Report]) -> list[Report]:
 def _distinct(reports: Sequence[Report]) -> list[Report]:
     """Return one report for each distinct claim: a lineage, attempt, phase and tag.
 
-    The order of the result is deterministic, but has no meaning.
+    The claims are sorted by their last position in `reports`. That order is an arbitrary choice.
+    It decides which claims `contradicting` tries, and which wins a tie.
     """
     first_report: dict[Hashable, Report] = {}
     last_position: dict[Hashable, int] = {}
