@@ -206,8 +206,8 @@ class Job:
                 raise EverstepError("\n".join([heading, *lines]))
             if code == 0:
                 raise Finished
-            # With `restarts_all`, a launcher is expected to end at a failure. Any other should
-            # recover by itself, so its end counts against it.
+            # A contender with `restarts_all` handles a failure by ending and being started again,
+            # as a Slurm job does. The launchers of other contenders should survive a failure.
             if not self.contender.restarts_all:
                 what = f"the launcher of {node} ended with code {code}"
                 self.record(Trouble(time.monotonic(), what))

@@ -140,6 +140,7 @@ class Letters:
                 stack.callback(connection.writer.transport.abort)
                 await asyncio.wait_for(self._prove_to_listener(connection), HANDSHAKE_S)
             except (OSError, EOFError, ValueError, asyncio.TimeoutError) as error:
+                # NotProven is an OSError, so a refused handshake ends here too.
                 del self._queued_frames[address]
                 self._note_failure(address, error)
                 return

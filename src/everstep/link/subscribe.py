@@ -91,8 +91,10 @@ def target(
         connect_timeout_s=connect_timeout_s,
     )
     url = settings.lighthouse
-    job = settings.job_id
+    is_lighthouse_given = bool(url)
     token = settings.token
+    # If the user has named no job, `job` is "default" and `given_job` is None.
+    job = settings.job_id
     given_job = named_job(job_id)
     # For each local lighthouse, the agent has left a file with its address and its job, and with
     # where to find its token. That file fills in what the user has not given.
@@ -107,7 +109,6 @@ def target(
         # Everstep has made for all private lighthouses of this user.
         if token is None and local.is_private:
             token = local_lighthouses.own_token().encode()
-        # The settings have the job id "default" if the user has named no job.
         job = local.job_id if job == "default" else job
     if url is None:
         hint = "`everstep why` shows how the last one ended"
@@ -117,7 +118,7 @@ def target(
             "set EVERSTEP_LIGHTHOUSE, or give host:port"
         )
     # A job with failover leaves its nodes' addresses in a file on this machine.
-    known = known_nodes.last_seen_at(url, job) if settings.lighthouse else None
+    known = known_nodes.last_seen_at(url, job) if is_lighthouse_given else None
     if known is not None:
         # The node that the user named may be dead, so add the job's others.
         voter_urls = [f"http://{voter}" for voter in known.voters]

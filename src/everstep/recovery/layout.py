@@ -298,7 +298,8 @@ def lay_out(
     sources: list[torch.Tensor] = []
     for views in by_storage.values():
         for overlapping in _group_by_overlap(views):
-            sources.append(_region_of(overlapping, len(sources), nodes))
+            source = _make_region(overlapping, region=len(sources), nodes_out=nodes)
+            sources.append(source)
     sizes = tuple(source.numel() * source.element_size() for source in sources)
     in_order = tuple(nodes[number] for number in range(len(nodes)))
     return Manifest(FORMAT, VERSION, chunk_bytes, sizes, in_order, tree), sources
@@ -367,21 +368,21 @@ def _group_by_overlap(views: list[_View]) -> list[list[_View]]:
     return groups
 
 
-def _region_of(views: list[_View], region: int, nodes: dict[int, TensorNode]) -> torch.Tensor:
+def _make_region(views: list[_View], region: int, nodes_out: dict[int, TensorNode]) -> torch.Tensor:
     """Make one region of overlapping views, and return its source (see `lay_out`).
 
-    `region` is the new region's number. The description of each view is added to `nodes`.
+    `region` is the new region's number. The description of each view is added to `nodes_out`.
     """
     first = views[0]
     has_gaps = first.end - first.begin > first.tensor.numel() * first.tensor.element_size()
     if len(views) == 1 and has_gaps:
         # This view has gaps (a matrix column, say) and overlaps no other. Send only its elements.
-        nodes[first.number] = contiguous_node(first.path, region, first.tensor)
+        nodes_out[first.number] = contiguous_node(first.path, region, first.tensor)
         return first.tensor
     # The region begins at this byte of the storage. Only a region of several views is aligned.
     base = first.begin if len(views) == 1 else first.begin - first.begin % _ALIGNMENT
     for view in views:
-        nodes[view.number] = view.node(region, base)
+        nodes_out[view.number] = view.node(region, base)
     # The views' storages begin at the same address, but they may differ in size if they wrap the
     # same external buffer. So use the storage of the view that ends last: it covers the region.
     last = max(views, key=lambda view: view.end)

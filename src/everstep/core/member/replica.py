@@ -484,8 +484,8 @@ class Replica(ReplicaState):
     def _drop_state(self) -> None:
         """Give up the state, which no longer counts. The member will fetch the others' state."""
         if self.lineage is not None:
-            # Keep the count of units. A slower rank of this group must still hand those units to
-            # its script, since the other ranks may wait for that script (`ReplicaState.given_in`).
+            # Remember how many units this rank's script has got. The scripts of the group's slower
+            # ranks must still get as many (`ReplicaState.given_in` says why).
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
             # The tensors of a member that was whole still hold its state, which is now outdated.
             self._has_older_state = not self.is_partial
@@ -816,6 +816,7 @@ class Replica(ReplicaState):
             self._note_standings(event)
         out = self._adopt_if_agreed(event)
         if is_overruled:
+            # A commit does not clear `objection`.
             why = f"its script objected to a step that the others committed ({self.objection})"
             out += self._step_aside(Setback.OBJECTED, why, now)
         return out
@@ -856,11 +857,12 @@ class Replica(ReplicaState):
         return [*out, Log("adopted", {"quorum": name, "members": size})]
 
     def _collective_failed(self, event: CollectiveFailed, now: float) -> list[Effect]:
-        """Report the failure, and make no further move until the lighthouse decides (T5)."""
+        """Report the failure, and stay in doubt until the lighthouse decides (T5)."""
         if self.quorum is None or event.quorum_id != self.quorum.id:
             return []
         if self.has_left or self.is_frozen:
             return []
+        # While this deadline is set, `is_in_doubt` is True.
         self._resend_failure_at = now + FAILED_AGAIN_S
         peer = None
         if event.peer is not None and 0 <= event.peer < len(self.quorum.members):

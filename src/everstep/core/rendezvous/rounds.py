@@ -112,7 +112,8 @@ class Rounds:
             self._highest_ended_number = max(self._highest_ended_number, last_round.n)
             if self.stage is Stage.COMPLETE and last_round == self.round:
                 self._barrier.arrive(node_id)
-                # A restored round may not have this node yet. Add it, so that it keeps its rank.
+                # `dissolve` remembers `ranks` for the next round. A restored round may lack this
+                # node so far, so add the node first.
                 if rank is not None and rank not in self._restored_ranks:
                     self.ranks.setdefault(node_id, rank)
                 return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)
