@@ -267,8 +267,10 @@ def make_buckets(
     """Return the buckets of these parameters, each of one dtype and one device.
 
     The last parameters come first, since the backward pass computes their gradients first.
-    `is_trained` has a flag for each parameter of the module: whether it is in `parameters`. Members
-    compare these flags and the parameters' sizes before they reduce.
+
+    If `parameters` are the trained ones of a module, pass the `requires_grad` flags of all that
+    module's parameters as `is_trained`. Members compare these flags and the sizes of `parameters`
+    before they reduce.
     """
     buckets: list[list[torch.nn.Parameter]] = []
     # For each dtype and device, the index of the bucket that is being filled.

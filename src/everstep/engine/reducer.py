@@ -275,6 +275,7 @@ class Reducer:
         """Synchronise the module's buffers between the groups, as DDP does before `forward`."""
         if not len(self.buffers.all) or not _is_scripts_own_pass():
             return
+        # The step must begin before the buffers are shared, and the module's hook runs only later.
         if torch.is_grad_enabled():
             self.before_forward()
         self.buffers.before_wrapped_pass(self._copies, is_syncing=self._reduces_gradients)
@@ -373,6 +374,7 @@ class Reducer:
         """
         if not self._reduces_gradients:
             return
+        # `_queue_end_callback` makes the same check. Making it here saves a call for each gradient.
         if backward_pass_id() not in self._passes_with_callback:
             self._queue_end_callback()
         if self._is_sharded:

@@ -353,7 +353,7 @@ class AgentStore(TCPStore):
                 raise
             # The store may fail before the lighthouse says that the round is over, so wait briefly
             # for that message. If none comes, the error has another cause.
-            if not self._client.wait_changed(self._is_round_over, ROUND_OVER_NOTICE_TIMEOUT_S):
+            if not self._wait_for_round_end(timeout_s=ROUND_OVER_NOTICE_TIMEOUT_S):
                 raise
             log.info(
                 "round %s ended while its workers were numbered; they will start again",
@@ -364,13 +364,17 @@ class AgentStore(TCPStore):
     def _wait_for(self, keys: Sequence[str]) -> None:
         """Wait until the keys are set. Unlike torch's own wait, this raises if the round ends."""
         deadline = time.monotonic() + self.timeout.total_seconds()  # type: ignore[attr-defined]
-        while not self._client.wait_changed(self._is_round_over, 0.0):
+        while not self._wait_for_round_end(timeout_s=0.0):
             if self.check(list(keys)):
                 return
             if time.monotonic() >= deadline:
                 raise DistStoreError(f"timeout: nobody has set {', '.join(keys[:4])}")
-            self._client.wait_changed(self._is_round_over, KEY_POLL_S)
+            self._wait_for_round_end(timeout_s=KEY_POLL_S)
         raise DistStoreError("the round is over")
+
+    def _wait_for_round_end(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` for the round to end, and return whether it has ended."""
+        return self._client.wait_changed(self._is_round_over, timeout_s)
 
     def _is_round_over(self, client: NodeClient) -> bool:
         try:

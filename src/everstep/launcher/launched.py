@@ -40,14 +40,16 @@ _STARTED_AT = time.time()
 
 
 def launched(settings: JobSettings, group: str) -> Launched:
-    """Describe how this node runs the group. `group` is "" for a job without replica groups."""
+    """Describe how this node runs the group. `group` is "" for a job without replica groups.
+
+    The command is an Advice, a text that may have gaps for options. `advice` builds such a text.
+    """
     # The node's own command would start all of its groups again. If it has several, each needs a
     # command of its own.
     if len(settings.replica_groups) > 1:
         run = _for_one_group(settings, group)
     else:
         run = advice(shell_command("everstep", "run", *_given_options(settings, without=())))
-    # `advice` concatenates its arguments into an Advice: a text that may have gaps for options.
     command = advice(shell_command("cd", os.getcwd()), " && ", run, " ", script_line(settings))
     return Launched(script=script_line(settings), command=command, started_at=_STARTED_AT)
 

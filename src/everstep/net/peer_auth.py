@@ -279,14 +279,15 @@ class Gate:
             raise NotProven("it does not speak this protocol")
         if len(hello) < length:
             return None
-        nonce = hello[:NONCE_BYTES]
+        listeners_nonce = connection.nonce
+        callers_nonce = hello[:NONCE_BYTES]
         mac = hello[NONCE_BYTES : NONCE_BYTES + MAC_BYTES]
         about = hello[NONCE_BYTES + MAC_BYTES :]
-        expected = self._badge.prove(_CALLER, about, connection.nonce, nonce)
+        expected = self._badge.prove(_CALLER, about, listeners_nonce, callers_nonce)
         if not hmac.compare_digest(mac, expected) or not self._accepts(about):
             connection.sock.send(_REFUSED)
             raise NotProven("refused")
-        connection.sock.send(self._badge.prove(_LISTENER, about, connection.nonce, nonce))
+        connection.sock.send(self._badge.prove(_LISTENER, about, listeners_nonce, callers_nonce))
         return about
 
     def _drop(self, connection: _PendingConnection) -> None:

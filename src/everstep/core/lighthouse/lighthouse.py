@@ -128,8 +128,7 @@ class LighthouseMachine:
         self._advice_withheld_until: float | None = None
         # For each member, the quorum in which a peer has last blamed it for a failed collective.
         self._blamed_in: dict[MemberId, QuorumId] = {}
-        # Until this time, a group that has not sent Hello yet is assumed to be reading the state of
-        # a member (donors.py).
+        # Until this time, some reader may still be fetching a member's state (READER_TIMEOUT_S).
         self._reader_expected_until = 0.0
         self._workers = WorkerBook()
         self._strangers = Strangers(self._state, self._reconfigurer)
@@ -599,6 +598,7 @@ class LighthouseMachine:
         finishers = OrderedSet(m.replica_id for m in members if self._has_finished(m))
         # Groups that finished before the others are not in `members`: a Grant has removed them.
         earlier_finishers = state.ending.finished
+        # If none of the last members has finished, the job counts as stopped, and not as finished.
         self._workers.job_ended([*finishers, *earlier_finishers] if finishers else (), now)
         # The groups that still wait to get the state are refused, since the job is over. The
         # exception is a joiner whose group has finished: its script trains a second time, so it
@@ -651,9 +651,11 @@ class LighthouseMachine:
             self._roster.forget(member)
         self._joiners.discard(member)
         out = self._recoveries.gone(member, "its link to the lighthouse closed")
-        # If the process was a joiner, the last members may have put off leaving for its sake. They
-        # need not wait any longer.
-        return out if is_known else out + self._reconfigurer.propose(now)
+        if is_known:
+            return out
+        # The process may have been a joiner for whose sake the last members have put off leaving.
+        # They need not wait any longer.
+        return out + self._reconfigurer.propose(now)
 
     def members(self) -> list[str]:
         """Return the names of the groups that may hold state: first the quorum's, in rank order."""
