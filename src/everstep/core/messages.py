@@ -164,8 +164,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     round: FailureRound = NO_ROUND
     # The releases of Everstep that its ranks run, sorted, each once. Release 0.2.0 sends none.
     releases: tuple[str, ...] = ()
-    # If this group is the last one and an operator drains it, this sets how long it waits for
-    # another group to take over its state.
+    # The Manager's `drain_grace_s`. From it the lighthouse derives how long the group waits when it
+    # is asked to leave, for example for another group to take over its state.
     drain_grace_s: Seconds = 0.0
     # For each rank, the address at which a group that has not joined yet can read its state while
     # it trains (see AskDonor). This is empty if the member does not offer that.
@@ -204,8 +204,8 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     detail: str = ""
     # The peer's host did not answer at all. A connection that the peer closed does not count.
     is_unreachable: bool = False
-    # If True, no collective has failed: the sender has no state yet, and asks for a round in which
-    # it leaves the quorum (member/partial.py).
+    # If True, no collective has failed. The sender is a joiner that was let into the quorum, but
+    # has not taken over the state. It asks for a round that leaves it out (member/partial.py).
     steps_aside: bool = False
 
 
@@ -270,8 +270,8 @@ class Drain(msgspec.Struct, frozen=True, tag="drain"):
     """The member asks to leave at a step boundary."""
 
 
-# This is a reason in a Goodbye. The training need not be finished: the script may have called
-# `Manager.shutdown`, for example.
+# A value of `Goodbye.reason`. Although it reads "done", the training may be unfinished: the script
+# may have called `Manager.shutdown`, for example.
 LEFT_WITHOUT_ERROR = "done"
 
 

@@ -152,10 +152,9 @@ class RunningAlong:
                 )
                 self.step_aside(detail)
                 raise StepInterrupted("this group steps aside")
-        # Suppose that the other members raised at once. Their failure round could begin before the
-        # partial member has stepped aside. Its setback would not be counted, and the round would
-        # name the wrong cause. So they wait in this barrier. Stepping aside opens a failure round,
-        # which aborts the barrier. `is_patient=False` gives the barrier a timeout.
+        # Wait in a barrier, so that a partial member that steps aside opens the failure round
+        # first. A round that another member opened would name the wrong cause, and would not count
+        # the setback. The round aborts the barrier. `is_patient=False` gives the barrier a timeout.
         group.meet(is_patient=False)
         raise StepInterrupted("the scripts of the replica groups differ")
 

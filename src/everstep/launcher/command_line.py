@@ -117,7 +117,7 @@ class _Parser(argparse.ArgumentParser):
             ]
             if nearest:
                 message += f"; did you mean {', '.join(nearest)}?"
-        # argparse calls the script "training_script", but the usage line calls it "SCRIPT".
+        # The constant SCRIPT is "training_script". Show the name that the usage line has instead.
         super().error(message.replace(SCRIPT, "SCRIPT"))
 
 

@@ -396,7 +396,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             log.warning(_OTHER_LENGTH_WARNING, self._length, state["length"], self._job_epoch)
         self._drop_prefetched()
         self._drop_reassigned()
-        # Outside of a loop over `epochs` the last epoch is -1, so `_loop_epoch` stays as it is.
+        is_in_loop_over_epochs = self._epoch_count > 0
+        if not is_in_loop_over_epochs:
+            return
         last_epoch = self._epoch_count - 1
         epoch = min(self._job_epoch, last_epoch)
         if epoch > self._loop_epoch:
@@ -698,10 +700,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         share, shares = self._share
         slot = groups.index(me) * shares + share
         slots = len(groups) * shares
-        if self._reduced_blocks and (slot, slots) != (self._slot, self._slots):
-            # If a GradScaler skips a step, `step_decided` is not called. The step's reduced blocks
-            # stay in `_used`, to commit with the next step. Here the slots have changed in between,
-            # and a member that has just joined has no such blocks. So drop ours, to be drawn again.
+        have_slots_changed = (slot, slots) != (self._slot, self._slots)
+        # If a GradScaler skips a step, `step_decided` is not called. The step's reduced blocks then
+        # stay in `_used`, to commit with the next step.
+        if self._reduced_blocks and have_slots_changed:
+            # A member that has just joined has no such blocks. So drop ours, to be drawn again.
             self._used.clear()
             self._reduced_blocks = 0
         self._slot = slot
@@ -753,6 +756,7 @@ def add_source(manager: Manager, source: Any, name: str | None, kind: str) -> st
 
     The default name is `kind`, such as "sampler". Later sources of that kind also get a number.
     """
+    # A script may pass any type. Without `object`, mypy would call the `raise` unreachable.
     given: object = name
     if not isinstance(given, str | None):
         raise ConfigError(f"name={name!r} must be a string, such as 'unlabelled'")

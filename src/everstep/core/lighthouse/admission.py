@@ -57,10 +57,9 @@ class Admission:
         self._detector = state.detector
         self._reconfigurer = reconfigurer
         self._workers = workers
-        # A *contender* is a process that claims the replica_id of a connected process. For each
-        # contender's nonce (the id of its process), this is the time two heartbeats after its first
-        # Hello. If the connected process is heard after that time, it is alive, and the contender
-        # is refused.
+        # A *contender* is a process that claims the replica_id of a connected process. It is
+        # refused if the connected process is still heard two heartbeats after the contender's first
+        # Hello. This dict holds that time, by the contender's nonce (the id of its process).
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # For each replica_id, this is the incarnation that became a joiner last.
         self._last_joiner_of: dict[str, MemberId] = {}
@@ -348,7 +347,8 @@ class Admission:
             self._joiners.discard(older)
         self._last_joiner_of[member.replica_id] = member
         self._joiners.add(member)
-        # The group's present process has no state, so nobody need wait for that group's state.
+        # The lighthouse may be waiting for this group, in case it holds state. That wait ends,
+        # since the group's present process has none.
         state.note_gone(member.replica_id)
         out: list[Effect] = [of_member(EventKind.MEMBER_WAITING, member)]
         if state.round is not None and state.round.why_undecided:

@@ -216,8 +216,8 @@ class AutomaticBudget(RestartBudget):
         # A script without a Manager counts no steps. So a start without steps counts as progress if
         # it has run for long.
         has_run_long = ran_s >= policy.progress_s
-        is_further = (reached > failures.reached) if steps else has_run_long
-        failures.futile_starts = 0 if is_further else failures.futile_starts + 1
+        has_made_progress = (reached > failures.reached) if steps else has_run_long
+        failures.futile_starts = 0 if has_made_progress else failures.futile_starts + 1
         failures.has_made_steps = steps > 0
         failures.reached = reached or failures.reached
         if policy.gives_up_after(failures.futile_starts):
@@ -238,7 +238,7 @@ class AutomaticBudget(RestartBudget):
         self._failures.pop(group, None)
 
     def job_goes_on(self) -> None:
-        """Forgive the groups that fail before their first step, since the job makes progress."""
+        """Count the job's progress for each group whose latest start has committed no step."""
         for failures in self._failures.values():
             if not failures.has_made_steps:
                 failures.futile_starts = 0

@@ -241,7 +241,7 @@ class Exit(msgspec.Struct, frozen=True):
 
 
 class ReportFailure(msgspec.Struct, frozen=True):
-    """Have every node of the job log that this group's workers have failed on this node."""
+    """Report that the group's workers have failed on this node. All nodes of the job log it."""
 
     group: str
     why: str

@@ -143,8 +143,9 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     node: str = ""
     # The rank is written as `rank 3`, or as `rank 3 of group g`.
     rank: str = ""
-    # The named section of the rank's script that has passed its timeout, and the section's age.
+    # The named section of the rank's script that has passed its timeout.
     section: str = ""
+    # How long that section has been open or, without a section, how long the rank seems to hang.
     age_s: float = 0.0
     # The rank that the node's other ranks wait for, or "" if it is unknown.
     culprit: str = ""
@@ -153,7 +154,7 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     # The rank's stacks, or in GROUP_FAILED the worker's traceback or end of stderr. May be cut.
     stacks: str = ""
     # The fields from here to `outcome` describe a recovery, in which a member fetches the live
-    # state. Its `donors` are the members that are still sending it.
+    # state. `donors` are the members that are still sending the state.
     donors: tuple[str, ...] = ()
     done_bytes: int = 0
     total_bytes: int = 0

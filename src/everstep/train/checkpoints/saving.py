@@ -165,9 +165,10 @@ class Saving:
         for file, (*_, last) in parts.items():
             if sizes.get(file) != last.offset + last.length:
                 raise NotWritten(f"{self.url}/{file} does not have the size that was written")
-        # This step has been saved before, and `lead` is about to replace that save's `.metadata`.
-        # The older data files stay, but they are useless without it. So a copy is kept.
-        if METADATA in sizes:
+        was_step_saved_before = METADATA in sizes
+        if was_step_saved_before:
+            # `lead` is about to replace the older save's `.metadata`. Keep a copy, without which
+            # that save's data files would be useless.
             backup = f"{self._folder}/{files.replaced_metadata_name(name)}"
             self._storage.put(backup, self._read(METADATA), self._make_room)
         proof = Proof(
