@@ -290,8 +290,8 @@ class Presence:
         with self.changed:
             is_departing = self.replica.is_departing
         # A group that was asked to leave has not finished the training, even if `error` is None.
-        # Leaving raises a SystemExit in the script. But `Manager.leave_with_script` gets here from
-        # an atexit hook, which cannot see a SystemExit.
+        # Under `Manager.leave_with_script`, `error` is None for such a group: the atexit hook that
+        # gets here cannot see the SystemExit that leaving raises.
         if is_departing:
             self.steps_file.depart()
         elif error is None:
@@ -526,7 +526,8 @@ class Presence:
             # may only be busy in an `except` or `finally` inside the Manager's block. If it is,
             # record that exception, so that the agent gives the script time to clean up.
             error = handled_error()
-            write_error(error, error.__traceback__ if error is not None else None)
+            if error is not None:
+                write_error(error, error.__traceback__)
         self._driver.receive(message)
 
     def on_close(self, detail: str) -> None:  # noqa: ARG002 - the client has logged it

@@ -151,8 +151,9 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> _Blame:
     limit first. The stacks then show that only rank 1 is outside of a collective, so it is blamed.
     The report then names rank 1, but the signals still go to rank 0.
     """
-    # A rank can show that it waits by opening a section that is marked as a wait. If such a rank
-    # waits for the hung one, the stacks are not needed.
+    # The stacks are not needed if another rank is already known to wait for the hung rank.
+    # `waiting` lists the ranks that have shown this by opening a section that is marked as a wait.
+    # `blamed_by` is a waiting rank whose limit was applied to the hung rank.
     is_known_to_be_waited_for = bool(hung.waiting) or hung.blamed_by is not None
     if is_known_to_be_waited_for:
         return _Blame(hung.rank, hung.waiting)

@@ -215,7 +215,7 @@ class Monitor:
             # then watched like a new process.
             spared_ranks = self._terminator.tick(now)
             for rank in spared_ranks:
-                self._judge.watch(rank, now, now)
+                self._judge.watch(rank, spawned_at=now, now=now)
             views = {rank: self._ranks[rank].view() for rank in self._judge.due(now)}
             findings = self._judge.receive(views, now)
             findings += [hung for hung in self._external_hangs if hung.rank in self._ranks]
@@ -277,6 +277,7 @@ class Monitor:
         match message:
             case {"timeouts": dict(timeouts)}:
                 limits = {key: limit for key, limit in timeouts.items() if _is_valid_limit(limit)}
+                # A long list of limits comes in several messages. All but the first set "adds".
                 if message.get("adds"):
                     limits = watched.timeouts | limits
                 watched.timeouts = limits

@@ -166,15 +166,15 @@ class Optimizer(torch.optim.Optimizer):
         """Raise ConfigError if a parameter's gradient is not averaged over the replica groups."""
         # A script without a wrapped module must average the gradients itself, so each of its steps
         # is checked. Otherwise one check is enough, until the script wraps another module.
-        wrapped = self._engine.modules.wrapped_so_far
-        if wrapped == 0 or wrapped != self._modules_at_last_check:
+        wrapped_count = self._engine.modules.wrapped_so_far
+        if wrapped_count == 0 or wrapped_count != self._modules_at_last_check:
             # Fed parameters are not checked, since their gradients are derived from those that a
             # wrapped module has averaged. Without a wrapped module, no parameter counts as fed.
             fed = self._fed.find()
-            if not wrapped:
-                fed.clear()
+            if wrapped_count == 0:
+                fed = set()
             self._engine.check_averaged(it for it in self._parameters() if id(it) not in fed)
-            self._modules_at_last_check = wrapped
+            self._modules_at_last_check = wrapped_count
 
     def _watch_unaveraged(self) -> None:
         """Watch the parameters outside of wrapped modules, to learn which of them are fed."""
@@ -274,6 +274,7 @@ class Optimizer(torch.optim.Optimizer):
         self._script_schedulers.load_pace_state(
             job_state.get("scheduler_pace", {}), is_from_checkpoint=is_from_checkpoint
         )
+        # Compare the settings now, since loading overwrites the script's values.
         differing = _differences(self.param_groups, optimizer_state.get("param_groups", []))
 
         # Loading replaces the dicts in `param_groups`, but the script may still hold the old dicts
@@ -289,13 +290,14 @@ class Optimizer(torch.optim.Optimizer):
         for number, values in job_state.get("parameters", {}).items():
             parameters[int(number)].detach().copy_(values)
         self._edited_settings.load_state_dict(job_state.get("began_with", ()))
-        # Warn if the loaded state overrides the script's settings. Before the job's first step,
-        # every difference is reported. Later, training has changed some settings by itself, so only
-        # those that somebody has edited in the script are reported (edited_settings.py).
+        # Warn if the loaded state overrides the script's settings.
         if is_from_checkpoint or self._engine.batches_committed > 0:
+            # Training may have changed some settings by itself. So report only those that somebody
+            # has edited in the script (edited_settings.py).
             current = settings_of(self._optimizer, self._script_schedulers.find())
             self._edited_settings.warn_of_unused(current, is_from_checkpoint=is_from_checkpoint)
         elif differing:
+            # The job has made no step yet, so report every difference.
             self._engine.advice.overruled(", ".join(differing))
 
     def _changes_nothing(self) -> bool:
@@ -343,6 +345,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         self._optimizer.add_param_group(param_group)
+        # Make `_check_averaged` check again, now with the new parameters.
         self._modules_at_last_check = 0
         self._watch_unaveraged()
         # State that came from the job may fit only now, so it is loaded again before the next vote.

@@ -252,7 +252,7 @@ class Council:
         out = []
         is_for_another = letter.to not in ("", self.me.id)
         if is_for_another:
-            out.append(self._post(sender.address, "", NotHere(letter.to)))
+            out.append(self._post(sender.address, to="", body=NotHere(letter.to)))
         if isinstance(body, View):
             return out + self._on_view(letter, body, now)
         if is_for_another or letter.council != self.id:
@@ -293,7 +293,8 @@ class Council:
             # We have no council, and the sender has none that we would join.
             self.search.note_empty(view.asked_at if view.is_answer else sender.address)
         if not view.is_answer:
-            out.append(self._post(sender.address, "", self._view(view.asked_at, is_answer=True)))
+            answer = self._view(view.asked_at, is_answer=True)
+            out.append(self._post(sender.address, to="", body=answer))
         return out
 
     def _merge_view(self, sender: Peer, view: View, now: float) -> None:
@@ -337,10 +338,11 @@ class Council:
         if view.is_at_endpoint:
             # We are A: we have polled our endpoint, and the sender listens at its own.
             return True
-        # If we remember voters, we have been in our job, and our job knows our endpoints. The
-        # sender knows none of them, so its machine now runs another job. If we remember no voters,
-        # we are new, and may have been given any living node of the job as our endpoint.
-        return not self._config.remembered
+        has_been_in_job = bool(self._config.remembered)
+        # A new node accepts the sender, since its endpoint may be any living node of the job.
+        # If this node has been in the job, the job knows our endpoints. The sender knows none of
+        # them, so it runs another job.
+        return not has_been_in_job
 
     def _gives_way_to(self, council: str, view: View) -> bool:
         """Return whether this agent is to join `council`, and leave its own if it has one."""

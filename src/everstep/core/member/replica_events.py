@@ -203,7 +203,10 @@ class LookForDonor(msgspec.Struct, frozen=True, array_like=True, tag="looks"):
 
 
 class StepAside(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside"):
-    """This group has no state yet, and cannot go on in this quorum. `detail` is for people."""
+    """This group does not hold the whole state yet, and cannot go on in this quorum.
+
+    `detail` is for people.
+    """
 
     quorum_id: QuorumId
     setback: Setback
