@@ -412,12 +412,12 @@ def sum_of(blocks: Sequence[Tensor]) -> Tensor:
         weights = _checksum_weights(words.device)
         rows = (words.sum(1, dtype=torch.int64) * weights[: len(words)]).sum()
         columns = (words.sum(0, dtype=torch.int64) * weights[:_COLUMNS]).sum()
-        # The sum wraps around at 2**64, so a change by a multiple of 2**64 would go unnoticed. A
-        # word changes by less than 2**32, and that times an odd number is never such a multiple.
-        # So each word needs an odd factor. All weights are odd, and `rows * 2` makes the word's
-        # factor (2 * row weight + column weight), which is odd too.
-        # `total * 3` makes the order of the batches matter, and keeps the earlier factors odd.
-        total = total * 3 + rows * 2 + columns
+        # This multiplies each word by (2 * row weight + column weight), which is odd. A word
+        # changes by less than 2**32, and that times an odd number is never a multiple of 2**64.
+        # So the change shows even if the sum wraps around.
+        batch_sum = rows * 2 + columns
+        # The 3 makes the order of the batches matter. It is odd too, so it hides no change.
+        total = total * 3 + batch_sum
     return total
 
 

@@ -178,13 +178,13 @@ class GroupRendezvous(NodeClient):
         if link_address and not is_loopback(link_address):
             return link_address
         # The link can run over loopback even if the lighthouse's URL names a real host: Debian and
-        # Ubuntu resolve a host's own name to loopback. Workers that are given this host's name
-        # would then listen only on loopback, so the name is the last resort. Prefer an address at
-        # which other nodes have reached this agent.
-        external_hosts = (
-            host for host in settings.meeting.reached_at() if host and not is_loopback(host)
-        )
-        return next(external_hosts, None) or socket.getfqdn()
+        # Ubuntu resolve a host's own name to loopback. So try the addresses at which other nodes
+        # have reached this agent.
+        for host in settings.meeting.reached_at():
+            if host and not is_loopback(host):
+                return host
+        # The name is the last resort: if it resolves to loopback, the workers listen only there.
+        return socket.getfqdn()
 
     def _exclude_this_node(self, why: str) -> None:
         """Exclude this node from the job, instead of joining a round."""

@@ -294,6 +294,7 @@ def _token(conf: RendezvousConf, meeting: Meeting, environ: Mapping[str, str]) -
     Raises ConfigError if an agent would open its lighthouse to the network without a token.
     """
     token = job_token(None, conf.token_file or None, environ)
+    # `has_agreed_port` means that an agent runs the lighthouse, at a port that all nodes know.
     if token is None and meeting.has_agreed_port and not is_loopback(meeting.lighthouse_bind):
         raise ConfigError(
             f"the lighthouse of this job, in a node's agent at {meeting.lighthouse}, is open to "

@@ -109,11 +109,14 @@ def _without_later_changes(peer: object, local: object) -> tuple[object, object]
     """
     if not isinstance(peer, Mapping) or not isinstance(local, Mapping):
         return peer, local
-    # A layer counts as changed if the peer has a name in it that this member lacks. In such a layer
-    # only the names that both have are compared.
-    changed_layers = {_layer_of(key) for key in peer if key not in local}
-    kept = [key for key in local if key in peer or _layer_of(key) not in changed_layers]
-    return {key: peer[key] for key in kept if key in peer}, {key: local[key] for key in kept}
+    added = {key for key in peer if key not in local}
+    changed_layers = {_layer_of(key) for key in added}
+    # A name that the peer lacks counts as replaced only if the peer has added one in that layer.
+    replaced = {key for key in local if key not in peer and _layer_of(key) in changed_layers}
+    return (
+        {key: value for key, value in peer.items() if key not in added},
+        {key: value for key, value in local.items() if key not in replaced},
+    )
 
 
 def _layer_of(key: object) -> str:

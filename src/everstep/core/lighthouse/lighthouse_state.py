@@ -308,7 +308,7 @@ class JobState:
         self.began_at = 0.0
         self.missed: dict[str, Missed] = {}
         # Some group may hold state, but its name is unknown. This also prevents a new history.
-        # A record says so with an empty tuple in `forgotten`, its list of the missed groups.
+        # `record.forgotten` names the missed groups. None means "no group", and () "names unknown".
         self.are_holders_unknown = is_journal_damaged or record.forgotten == ()
         self.strangers: dict[str, Stranger] = {}
         self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
@@ -458,8 +458,17 @@ class JobState:
     @property
     def known_members(self) -> dict[MemberId, Member]:
         """The members of the current quorum and of every outstanding proposal, in a fixed order."""
+        self._update_member_cache()
+        return self._cached_members
+
+    def known_as(self, replica_id: str) -> list[MemberId]:
+        """Return the incarnations of this group among the known members."""
+        self._update_member_cache()
+        return self._cached_incarnations.get(replica_id, [])
+
+    def _update_member_cache(self) -> None:
+        # The known members are cached, because every message needs them and quorums seldom change.
         key = (self.current.id if self.current else None, *self.proposals)
-        # The result is kept, because every message asks for it and quorums seldom change.
         if key != self._cache_key:
             members = {m.id: m for m in self.current.members} if self.current else {}
             for proposal in self.proposals.values():
@@ -470,12 +479,6 @@ class JobState:
             self._cached_incarnations = {}
             for member_id in members:
                 self._cached_incarnations.setdefault(member_id.replica_id, []).append(member_id)
-        return self._cached_members
-
-    def known_as(self, replica_id: str) -> list[MemberId]:
-        """Return the incarnations of this group among the known members."""
-        # Reading `known_members` brings `_cached_incarnations` up to date.
-        return self._cached_incarnations.get(replica_id, []) if self.known_members else []
 
     def current_suspects(self) -> tuple[MemberId, ...]:
         """Return the suspects that are in the current quorum."""
@@ -512,11 +515,11 @@ class JobState:
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # `begin_epoch` notes a gap from `newest` to the new epoch. So `newest` is first set to the
-        # branch's last id, and only afterwards moves into the new epoch.
+        # Take over the branch's ids first, so that `begin_epoch` notes the gap that follows them.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
+        # Seq 0 is above every id of an earlier epoch, and below the first id of the new epoch.
         self.newest = QuorumId(self.epoch, 0)
         self.highest_id_seen = self.newest
         self.ended = False

@@ -148,8 +148,8 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
 
 def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
-    # For the quorum's state, `groups` leaves out each member that shares its name with a stranger,
-    # since `everstep keep NAME` would pick the stranger. If no name is left, no command is offered.
+    # `groups` is empty if every member that holds this state shares its name with a stranger.
+    # `everstep keep NAME` would then pick the stranger's state, so no command is offered.
     if not rival.groups:
         return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"
