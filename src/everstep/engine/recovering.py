@@ -248,7 +248,7 @@ class Recovery:
             # In a failure round the machine is *frozen*: it has reported its step to the
             # lighthouse, and must not change it. So `_checkpoint_step` is kept for a later call.
             if not presence.replica.is_frozen and presence.replica.lineage == lineage:
-                # The machine has had this event before. A second one only changes its start step.
+                # The Stepper has fed the first ReadyToJoin. A later one only sets the start step.
                 presence.feed(ReadyToJoin(step))
         return False
 
@@ -491,17 +491,18 @@ class Recovery:
         step = move.lineage.step
         own = self._state.save()
         transfer = self._transfer(move.lineage, self._rank, move.donors)
-        names = {donor.address or donor.name: donor.name for donor in transfer.donors}
-        presence.log.info("recovering step=%d from=%s", step, ",".join(names.values()))
+        # The fetch's report knows a donor by its address, or by its name if it has no address.
+        donor_names = {donor.address or donor.name: donor.name for donor in transfer.donors}
+        presence.log.info("recovering step=%d from=%s", step, ",".join(donor_names.values()))
         is_in_place = self._may_overwrite(move)
         fetch = presence.transport.fetch(transfer, Arrival(own, in_place=is_in_place))
         report = fetch.report
-        template = RecoveryReport(
+        progress_template = RecoveryReport(
             quorum_id=move.quorum.id, step=step, transport=presence.transport.name
         )
         with (
             presence.fetching(fetch, move.quorum.id),
-            reporting_progress(template, names, report, self._publish_report),
+            reporting_progress(progress_template, donor_names, report, self._publish_report),
         ):
             if is_in_place:
                 self._is_torn = True

@@ -329,7 +329,7 @@ class Agent:
         self._groups_finished: list[str] = []
         self._exit_code: int | None = None
         # The world's workers are being stopped, so that they can start again as replica groups.
-        self._is_regrouped = False
+        self._is_stopping_to_regroup = False
         # The job ended before any worker of this node had made its es.Manager.
         self._job_ended_during_start = False
         # Exceptions that ended workers before their first step, and were reported in full already.
@@ -345,10 +345,10 @@ class Agent:
                 event = self._next_event()
                 now = time.monotonic()
                 self._poll_groups()
-                if isinstance(event, Closed) and self._is_world_regrouped():
+                if isinstance(event, Closed) and self._has_world_closed_to_regroup():
                     # The world's rendezvous has closed for a regrouping. Add an exit code to the
                     # event, since without one the machine would let the workers run on.
-                    self._is_regrouped = True
+                    self._is_stopping_to_regroup = True
                     event = Closed.with_code(event.group, CODE_OK, event.reason)
                 if isinstance(event, Failure):
                     self._failures.setdefault(event.group, []).append(event)
@@ -364,20 +364,16 @@ class Agent:
                     self._perform(self._machine.receive(event, now))
         finally:
             self._shut_down()
-        if self._is_regrouped:
+        if self._is_stopping_to_regroup:
             return CODE_DRAINED if self._was_signalled else None
         return self._conclude(self._exit_code)
 
     def _conclude(self, code: int) -> int:
         """Print how the job went. Return the exit code, given the state machine's `code`."""
-        has_stepped_without_manager = any(
-            workers.steps.has_stepped_without_manager for workers in self._workers.values()
-        )
-        ran_without_counting_steps = bool(self._workers) and self.settings.options.no_step_watch
-        may_have_trained = has_stepped_without_manager or ran_without_counting_steps
+        may_lack_manager = self._may_have_trained_without_manager()
         if code not in (CODE_OK, CODE_DRAINED):
             self._print_failures()
-        elif code == CODE_OK and may_have_trained and not self._job_ended_during_start:
+        elif code == CODE_OK and may_lack_manager and not self._job_ended_during_start:
             self._warn_if_no_manager()
         if last_line := agent_notes.last_line(self.scratch):
             sys.stderr.write(f"everstep: {last_line}\n")
@@ -400,6 +396,13 @@ class Agent:
         if unsaved and code == CODE_OK:
             return ExitCode.USER_CODE
         return code
+
+    def _may_have_trained_without_manager(self) -> bool:
+        has_stepped_without_manager = any(
+            workers.steps.has_stepped_without_manager for workers in self._workers.values()
+        )
+        ran_without_counting_steps = bool(self._workers) and self.settings.options.no_step_watch
+        return has_stepped_without_manager or ran_without_counting_steps
 
     def _start(self) -> None:
         settings = self.settings
@@ -453,7 +456,7 @@ class Agent:
         if seat is not None and str(seat.number) != group:
             self._move(group, str(seat.number))
 
-    def _is_world_regrouped(self) -> bool:
+    def _has_world_closed_to_regroup(self) -> bool:
         return WORLD in self._rendezvous and self._rendezvous[WORLD].is_regrouped
 
     def _on_health_fault(self, why: str) -> None:
@@ -535,7 +538,7 @@ class Agent:
             case WorkloadAction.ExcludeThisNode:
                 for rendezvous in self._rendezvous.values():
                     rendezvous.report(ExcludeNode(why))
-                # Warn once for the whole node. Every group's rendezvous gives the same message.
+                # Warn once, with the loop's last rendezvous. All of them give the same message.
                 log.warning("%s", rendezvous.exclusion_message(why))
                 self._queue.put(DrainRequested(why))
             case WorkloadAction.ShutdownWorkload:
@@ -646,7 +649,7 @@ class Agent:
         number = self._non_notice_signals[0] if passes_signal_on else signal.SIGTERM
         # Workers that are being restarted as replica groups have trained nothing, and only wait to
         # be killed.
-        if self._is_regrouped:
+        if self._is_stopping_to_regroup:
             how = Stop.KILL
         self._workers[group].stop(how, number)
 
@@ -743,7 +746,7 @@ class Agent:
             code,
             why,
         )
-        if not self._is_regrouped:
+        if not self._is_stopping_to_regroup:
             lighthouse_knows = self._rendezvous[group].tell(NodeNews(exit_code=code, why=why))
             self._notifier.group_ended(code, why, is_known=lighthouse_knows)
         self._rendezvous[group].leave(why)

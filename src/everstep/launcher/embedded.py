@@ -114,9 +114,10 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
     """Register `url` for this user's other `everstep` commands, and log how to watch the job."""
     meeting = settings.meeting
     is_private = is_loopback(meeting.lighthouse_bind)
+    # Under failover, `url` is this agent's *door*: the port that leads to the job's lighthouse.
+    is_door = meeting.failover is not Failover.OFF
     with contextlib.ExitStack() as stack:
-        # Register `url` only if it is on loopback or, under failover, is this agent's door.
-        if settings.token is not None and (is_private or meeting.failover is not Failover.OFF):
+        if settings.token is not None and (is_private or is_door):
             local = LocalLighthouse(
                 url=url,
                 job_id=settings.job_id,

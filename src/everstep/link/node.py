@@ -135,6 +135,7 @@ class NodeClient:
         This never blocks. A call that is waiting for a round raises RendezvousEnded.
         """
         with self._changed:
+            # The error keeps this node out for good, since every later `next_round` raises it.
             self._error = self._error or RendezvousEnded("this node has left")
             self._send(self._machine.leave(reason))
             self._changed.notify_all()

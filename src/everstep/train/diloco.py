@@ -146,6 +146,7 @@ class DiLoCo:
 
     def begin_step(self) -> None:
         """Do what `step` does before the optimizer's step."""
+        # The forward hook has usually made this call, but not if the script runs only submodules.
         self._before_forward()
         self._init_agreed()
         self._is_before_first_step = False
