@@ -401,8 +401,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if nccl is None or self._failure is not None:
             raise self.failure()
         if isinstance(nccl, Alone):
-            ended = nccl.allreduce([tensor], _OPTIONS[op])
-            return self._add_pending(NcclWork(self, ended, ended.is_completed))
+            local_work = nccl.allreduce([tensor], _OPTIONS[op])
+            return self._add_pending(NcclWork(self, local_work, has_ended=local_work.is_completed))
         _check_tensor(tensor, self._gpu.device)
         assert self._stream is not None
         try:

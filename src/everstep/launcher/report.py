@@ -27,7 +27,7 @@ CAUSE_CHARS_MAX = 600
 NOT_AVAILABLE = "<N/A>"
 TABLE_WIDTH = 60
 FRAME = re.compile(r'^[ |]*File "(?P<file>.+)", line (?P<line>\d+).*\n', re.MULTILINE)
-TRACEBACK = re.compile(r"Traceback \(most recent call last\):.*")
+TRACEBACK_HEADING = re.compile(r"Traceback \(most recent call last\):.*")
 # torch's message begins with these words when it re-raises the exception of a DataLoader's worker.
 DATALOADER_RERAISE = re.compile(r"\W*Caught \w+ in ")
 # This matches the module before the name of an exception, as in "json.decoder.JSONDecodeError".
@@ -173,11 +173,11 @@ def _without_quoted_frames(stack: str, text: str) -> str:
     frames = [*FRAME.finditer(text)]
     if not frames or not stack.endswith(text) or DATALOADER_RERAISE.match(text):
         return stack
-    before = TRACEBACK.sub("", text[: frames[0].start()])
-    after = text[frames[-1].end() :].splitlines()
-    # The indented lines behind the last frame are its source.
-    lines = itertools.dropwhile(lambda line: line.startswith(" "), after)
-    return stack.removesuffix(text) + " ".join([before, *lines])
+    before_frames = TRACEBACK_HEADING.sub("", text[: frames[0].start()])
+    after_frames = text[frames[-1].end() :].splitlines()
+    # Skip the last frame's source code, which is indented.
+    quoted_exception = itertools.dropwhile(lambda line: line.startswith(" "), after_frames)
+    return stack.removesuffix(text) + " ".join([before_frames, *quoted_exception])
 
 
 def _cause_in(stack: str) -> str:

@@ -10,10 +10,11 @@ back to a private page, so that its activity cannot hide a hang of its parent.
 A heartbeat, or the start or end of a section, is a write of one 64-bit word. That is atomic, and so
 needs no lock.
 
-A signal handler that raises must not leave the page and this process's fields half updated. CPython
-runs handlers only at calls and in loops. So the methods that run in every step call the clock
-first, and then change the page and their own fields by plain assignments. The exception is an
-occasional call that records an interval, from which the agent learns its limits (track.py).
+If a signal handler raises in the middle of a method here, the page and this process's fields could
+be left half updated. CPython runs handlers only at calls and in loops. So the methods that run in
+every step call the clock first, and then change the page and their own fields by plain assignments.
+Only occasionally do they make another call, to record an interval from which the agent learns its
+limits (track.py).
 """
 
 import functools
@@ -254,7 +255,7 @@ class Beats:
 
         def publish(count: int, longest_ns: int, is_warm: bool) -> None:
             words = self.words
-            words[count_word] = max(count, 0)
+            words[count_word] = count
             words[count_word + 1] = longest_ns
             if is_warm and flags_word is not None:
                 words[flags_word] |= page.FLAG_WARM

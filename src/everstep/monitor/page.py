@@ -27,8 +27,8 @@ from everstep.settings.worker_environment import monitor_paths
 # signal, since scripts and schedulers do not use those. glibc reserves the first two real-time
 # signals.
 STACKS_SIGNAL = signal.SIGRTMIN + 6
-# The page is a file in memory, and the stacks begin at this byte of it. This is a multiple of the
-# size of a virtual-memory page, on every kernel.
+# The page is a file in memory, and the stacks begin at this byte of the file. On every kernel, the
+# offset lies on a boundary between two virtual-memory pages.
 STACKS_OFFSET = 65536
 MAGIC = 0x3330455041475645  # "EVGAPE03"
 WORD_BYTES = 8

@@ -82,7 +82,7 @@ class FailureDetector(Generic[MemberT]):
             self.watch(member, now)
         elif member not in self._close_reasons:
             self._deadlines[member] = now + self._silence_s
-            if self._doubted:
+            if self._doubted:  # saves a call in the usual case, when nobody is doubted
                 self._doubted.discard(member)
 
     def is_doubted(self, member: MemberT) -> bool:

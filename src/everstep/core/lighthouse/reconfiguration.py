@@ -79,13 +79,14 @@ class Reconfigurer:
         # A proposal is waiting for `_propose_at`.
         self._is_proposal_deferred = False
         # The job ends when its last members leave, unless a *successor* takes over their state. So
-        # they may put off leaving, in two ways. If no joiner is in sight, they stay until this
-        # time, in case one connects. lighthouse.py sets it.
+        # if no joiner is in sight, the last members stay until this time, in case one connects.
+        # lighthouse.py sets the time.
         self.successor_deadline: float | None = None
-        # If a joiner is connected but cannot be proposed yet, they wait for it, but only once.
-        # The flag is set when that wait begins. The deadline is reset to None when the wait ends.
-        self._has_awaited_joiners = False
+        # If a joiner is connected but cannot be proposed yet, the last members stay until this time
+        # instead. It is None before and after that wait.
         self._joiners_deadline: float | None = None
+        # That wait happens only once. This is set when it begins.
+        self._has_awaited_joiners = False
         # The job's history when the operator asked it to stop. A later history is not affected.
         self._stopped_history: str | None = None
 
@@ -140,16 +141,13 @@ class Reconfigurer:
     def _revise_cause(self, suspect: MemberId, cause: Cause) -> None:
         """Keep the stronger of a suspect's two causes (rule G1b).
 
-        An agent's report of the process's end replaces any cause. A cause in SIGNS_OF_DEATH
-        replaces any that is not in it. WEAK_EVIDENCE is replaced by anything.
-
         Most evidence comes only once. Suppose that a member is suspected for its silence, and then
         its agent reports its death. If that report were dropped, the member would still count as
         possibly alive, and a job without other holders would wait for it without end.
         """
-        known = self._state.suspects[suspect]
-        shows_it_gone = cause in SIGNS_OF_DEATH and known not in SIGNS_OF_DEATH
-        if cause is Cause.PROCESS_EXITED or shows_it_gone or known in WEAK_EVIDENCE:
+        earlier = self._state.suspects[suspect]
+        is_first_sign_of_death = cause in SIGNS_OF_DEATH and earlier not in SIGNS_OF_DEATH
+        if cause is Cause.PROCESS_EXITED or is_first_sign_of_death or earlier in WEAK_EVIDENCE:
             self._state.suspects[suspect] = cause
 
     def _note_suspect(self, member: MemberId, cause: Cause, detail: str) -> list[Effect]:
@@ -601,8 +599,8 @@ class Reconfigurer:
         state = self._state
         assert state.current is not None
         unaware = self._roster.unaware_of(state.current)
-        forms = self._roster.split_by_known(state.current, base=None, members=unaware)
-        return [Send(Switch(state.current.id, change), links) for change, links in forms]
+        member_lists = self._roster.split_by_known(state.current, base=None, members=unaware)
+        return [Send(Switch(state.current.id, change), links) for change, links in member_lists]
 
     def next_deadline(self) -> float | None:
         """Return when to call `propose` for a proposal that was put off."""
@@ -661,8 +659,8 @@ class Reconfigurer:
         proposal = self._state.latest_proposal
         if proposal is None:
             return []
-        forms = self._roster.split_by_known(proposal, self._state.current, [member])
-        return [Send(Proposal(proposal.id, change), links) for change, links in forms]
+        member_lists = self._roster.split_by_known(proposal, self._state.current, [member])
+        return [Send(Proposal(proposal.id, change), links) for change, links in member_lists]
 
     def stop(self) -> None:
         """Make every member leave, including any that is just joining, and admit no new ones."""

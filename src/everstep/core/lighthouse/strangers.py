@@ -37,7 +37,7 @@ from everstep.core.lighthouse.reconfiguration import Reconfigurer
 from everstep.core.lighthouse.way_out import Rival
 from everstep.core.messages import Close, Effect, Hello, Log, Refused, Waiting
 from everstep.core.status.events import EventKind, of_member
-from everstep.core.types import Quorum, QuorumId, RefusalCode
+from everstep.core.types import FailureRound, Quorum, QuorumId, RefusalCode
 
 # This stands for the step of a checkpoint if there is none. It is below the step of every state.
 _NO_CHECKPOINT = -1
@@ -76,9 +76,8 @@ class Strangers:
         # That state stays given up until the job ends.
         self._given_up_unseen: _UnseenState | None = None
         # The operator has told this very lighthouse process to start a new history. The order then
-        # covers every state, even of quorums that the record does not know. If
-        # `state.is_state_given_up` only comes from the journal, it may be an old order, and covers
-        # just the quorums that the record has issued.
+        # covers every state, even of quorums that the record does not know. An order that was read
+        # from the journal may be old, so it covers only the quorums that the record has issued.
         self._was_told_to_give_up = False
         # The quorum for which `stop_missing_outdated` has last run.
         self._last_checked_quorum: QuorumId | None = None
@@ -265,15 +264,17 @@ class Strangers:
         """
         state = self._state
         newest = hello.report.newest or QuorumId(0, 0)
-        is_our_record = hello.lighthouse == state.lighthouse
-        if is_our_record:
+        # The next ids that we issue must be higher than any that the process knows.
+        if hello.lighthouse == state.lighthouse:
             state.highest_id_seen = max(state.highest_id_seen, newest)
-        # The next ids that we issue must be higher than any that the process knows. An id from our
-        # own record is harmless if we have reached it already. With an id from another record we
-        # take no such chance: any id of our epoch, or of a later one, forces a new epoch.
-        is_ahead = newest > QuorumId(state.epoch, state.seq if is_our_record else 0)
-        rounds = state.rounds_opened if is_our_record else 0
-        if is_ahead or (hello.round.epoch, hello.round.n) > (state.epoch, rounds):
+            # An id from our own record is harmless if we have reached it already.
+            last_harmless_quorum = QuorumId(state.epoch, state.seq)
+            last_harmless_round = FailureRound(state.epoch, state.rounds_opened)
+        else:
+            # An id from another record is harmless only if it was issued in an earlier epoch.
+            last_harmless_quorum = QuorumId(state.epoch, 0)
+            last_harmless_round = FailureRound(state.epoch, 0)
+        if newest > last_harmless_quorum or hello.round > last_harmless_round:
             state.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
 
     def _close_links(self, why: str) -> list[Effect]:
@@ -558,4 +559,6 @@ def _branch_of(hello: Hello) -> Branch | None:
     quorum_id = hello.report.quorum_id
     if lineage is None or quorum_id is None:
         return None
+    # The Hello's *gaps* are the ranges of quorum ids that the lighthouse has skipped. `up_to` drops
+    # the gaps that end after this quorum, so that holders of the same state get equal branches.
     return Branch(hello.lighthouse, lineage.history, quorum_id, hello.gaps).up_to(quorum_id)

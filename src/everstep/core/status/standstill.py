@@ -41,10 +41,10 @@ def of_group(
             **as_entries(advice("unless that is a long validation or upload, ", remedy)),
             "stacks": stall["stacks"],
         }
-    # No agent reports a hang. That leaves one case: a group that does not train with the others
-    # yet, because its script is still computing.
-    is_outside = record.state in (GroupState.WAITING, GroupState.STARTING, GroupState.RECOVERING)
-    if member is None or not is_outside or member["activity"] != "computing":
+    # No agent reports a hang. That leaves one case: the group has to finish a step of its own
+    # before it can join the others, and that step takes long.
+    is_joining = record.state in (GroupState.WAITING, GroupState.STARTING, GroupState.RECOVERING)
+    if member is None or not is_joining or member["activity"] != "computing":
         return {}
     steps = "its first steps" if member["steps"] < STEPS_ENOUGH else "a step"
     if member["activity_s"] < FIRST_STEPS_S:
@@ -90,10 +90,10 @@ def of_plain_job(job: Job) -> tuple[str, str]:
     if agents.get("groups") and not agents["connected"]:
         return "not training", "no `everstep run` of this job is connected any more"
     # Agents and rendezvous are listed by group. A job without groups is listed as the group "".
-    world = job["rendezvous"].get("")
-    is_forming = world and world["stage"] == "forming" and not world["closed"]
+    rendezvous = job["rendezvous"].get("")
+    is_forming = rendezvous and rendezvous["stage"] == "forming" and not rendezvous["closed"]
     if agents.get("groups") and is_forming:
-        why = f"the workers start again when enough nodes are here ({world['here']} so far)"
+        why = f"the workers start again when enough nodes are here ({rendezvous['here']} so far)"
         return "waiting", why
     return "running", ""
 
