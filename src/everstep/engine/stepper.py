@@ -461,13 +461,12 @@ class Stepper:
         # A whole member says True, so that the answer depends on the partial members alone.
         has_differed_before = self.along.has_differed if self.along.is_partial else True
         flags = [int(is_needed), int(has_differed_before)]
+        # `extremes(n)` is (n, -n), so that a minimum finds both the lowest and the highest n.
         numbers = [*flags, *extremes(self._attempt.own_reductions)]
-        # `least` returns each number's minimum over all members, so a flag stays 1 only if all set
-        # it. `extremes(n)` is (n, -n). The minima of those two give the lowest and the highest n,
-        # and `are_equal` compares them.
-        least = self._presence.group.least("which operations are needed", numbers)
-        are_all_needed, have_joiners_differed_before, *own_reductions = least
-        helps_joiners = have_joiners_differed_before and are_equal(*own_reductions)
+        # `least` returns each number's minimum over all members. A flag stays 1 only if all set it.
+        minima = self._presence.group.least("which operations are needed", numbers)
+        are_all_needed, have_joiners_differed_before, *own_reduction_extremes = minima
+        helps_joiners = have_joiners_differed_before and are_equal(*own_reduction_extremes)
         if are_all_needed or (self.along.has_partial_members(quorum) and not helps_joiners):
             return
         self.makes_optional = False
@@ -528,7 +527,7 @@ class Stepper:
             # The digest is computed now, while the other members' gradients are on their way.
             self._attempt.weights = self._attempt.weights or self._weights_digest()
         self._journal.wait_next()
-        # Units are numbered from 0. If the script has been given 2, the one just reduced is unit 2.
+        # `given` counts the units before the one just reduced, and units are numbered from 0.
         self._presence.feed(UnitReduced(quorum.id, unit=self._journal.given))
         with self._presence.changed:
             units_due = self._units_to_hand_over()

@@ -134,8 +134,8 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     # host, use the local address of this connection.
     own_host, *_ = sock.getsockname()
     servers_host, *_ = sock.getpeername()
-    # The two may differ on one host: Debian resolves the host's own name to 127.0.1.1, and a
-    # connection to that address comes from 127.0.0.1.
+    # Even on the server's host, `own_host` may differ from `servers_host`. Debian resolves the
+    # host's own name to 127.0.1.1, and a connection to that address comes from 127.0.0.1.
     is_on_servers_host = own_host == servers_host or is_loopback(servers_host)
     return Link(sock, address if is_on_servers_host else own_host, on_message), store
 

@@ -326,7 +326,7 @@ class _HttpApi:
     async def _report(self, request: web.Request) -> web.Response:
         self._require_access(request, "read")
         job = _job_id(request)
-        summary = self._jobs.summary(job, None)
+        summary = self._jobs.summary(job, rows_max=None)
         if summary is None:
             raise web.HTTPNotFound(
                 text=f"no job {job!r} here; jobs: {', '.join(self._jobs.names()) or 'none'}\n"

@@ -240,7 +240,9 @@ class Leader(Replica):
             return super().receive(event, now)
         if not self._is_current(event, key):
             return []
-        self.has_ended_rank |= isinstance(event, Leave)
+        if isinstance(event, Leave):
+            # The script has ended on the rank that reports.
+            self.has_ended_rank = True
         reports = self._reports[type(event)]
         reports[rank] = event
         return self._on_all_reported(event, reports, now) if len(reports) == self.group_size else []

@@ -279,7 +279,7 @@ class Chronicle:
         record.host = event.node or record.host
         record.restarts = event.restarts
         record.restarts_max = event.restarts_max
-        # Unless the group is in one of these three states, it is on its way back already.
+        # A group that is on its way back already keeps its state.
         if record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING):
             state = GroupState.RESTARTING if event.is_restarted else GroupState.FAILED
             record.enter(state, event.at, event.evidence)
