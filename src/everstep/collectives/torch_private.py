@@ -286,10 +286,9 @@ class _MemberRankTable(Mapping[int, int]):
 
     Every rank maps to itself, so `broadcast(tensor, 2, group)` means the member with rank 2.
 
-    `dist.get_rank(group)` is a special case. It takes this process's rank in the default group,
-    and looks that up here. Suppose each replica group is a single process. Then that rank is 0 in
-    every member, and all would get the answer 0. So we recognise `get_rank` by its frame, and
-    answer it with this member's rank in the group.
+    `dist.get_rank(group)` is a special case: it looks up `dist.get_rank()` here. If each member is
+    a single process, `dist.get_rank()` is 0 in every member, and all would get the answer 0. So we
+    recognise `get_rank` by its frame, and answer it with `group.rank()`.
     """
 
     def __init__(self, group: torch.distributed.ProcessGroup) -> None:

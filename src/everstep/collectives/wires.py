@@ -82,8 +82,9 @@ class Wires:
         self.outgoing: list[socket.socket] = []
         self.incoming: list[socket.socket | None] = [None] * self.rounds
         self.is_severed = False
-        # The number of operations so far: calls of `exchange`, and reductions that were issued
-        # without an exchange before them (votes.py counts those).
+        # The number of operations so far. Each `exchange` adds 1. Before a reduction over Gloo or
+        # NCCL, votes.py normally runs an exchange to check that all members issue the same one. If
+        # it can predict the reduction, votes.py skips that exchange and adds the 1 itself.
         self.operations = 0
         self._own_port = VotePort()
         # The listener and the pending connections, from `open` until the end of `connect`.

@@ -290,11 +290,10 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def never_had_state(self) -> bool:
-        """Whether the member has never held the state while it was in its current quorum.
+        """Whether the member has neither held the state nor run along in its current quorum.
 
-        Such a member has never voted there. A commit needs every member's vote, so this proves that
-        the quorum has committed no step. A partial member votes without holding the state, so the
-        proof would be wrong for it. It sets `has_dropped`, which makes this property False.
+        Such a member has never voted there. A commit needs every member's vote, so the quorum has
+        committed no step.
         """
         return self.lineage is None and not self.has_dropped
 

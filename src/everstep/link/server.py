@@ -9,6 +9,7 @@ including its WebSocket header.
 
 A link can end in two ways here. To *close* it is to send a close frame after the queued frames,
 and to give the client CLOSE_GRACE_S to read them. To *cut* it is to abort its socket at once.
+`LinkServer._drop` closes a link too, and also logs what the client has done wrong.
 """
 
 import asyncio

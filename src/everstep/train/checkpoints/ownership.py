@@ -57,6 +57,7 @@ class Ownership:
     """Tracks whether one history owns a folder. Only a group's rank 0 claims it, or warns."""
 
     def __init__(self, storage: Storage, history: str, *, is_first_rank: bool) -> None:
+        # This is HISTORY as it appears in file names: the caller has already hashed the name.
         self.history = history
         self.fallback_subfolder = f"job-{history}"
         self._storage = storage
