@@ -501,8 +501,8 @@ def status(args: Namespace) -> None:
     _print_line(f"\n{explanation.title(summary)}")
     # "doors" lists the agents that can run the lighthouse, leader first. Without failover there
     # are none.
-    leader, *successors = found.get("doors") or [""]
-    if leader:
+    if doors := found.get("doors"):
+        leader, *successors = doors
         _print_line(
             f"lighthouse: {leader}; could move to: {', '.join(successors) or 'no other node'}"
         )

@@ -102,10 +102,7 @@ class SharedBuffers:
         # How the script calls the module, as far as this process has seen.
         self._is_wrapper_called = False
         self._is_inner_called = False
-        # Whether the last pass was a *rollout*: one in training mode but without gradients, as in
-        # reinforcement learning. Rollouts change the buffers. Under torch's DDP the next training
-        # pass sees those changes, since DDP skips the broadcast after a pass without gradients. To
-        # match DDP, this flag keeps the changes in the small buffers from being overwritten.
+        # Whether the last pass was a rollout (see `_is_rollout`).
         self._follows_rollout = False
 
     def state_replaced(self) -> None:
@@ -152,6 +149,15 @@ class SharedBuffers:
     def _is_training_pass(self) -> bool:
         return self._module.training and torch.is_grad_enabled()
 
+    @property
+    def _is_rollout(self) -> bool:
+        """Whether this pass is in training mode without gradients, as in reinforcement learning.
+
+        Such a *rollout* changes the buffers. Under torch's DDP the next training pass sees those
+        changes, since DDP skips the broadcast after a pass without gradients.
+        """
+        return self._module.training and not torch.is_grad_enabled()
+
     def _can_send(self, copies: Copies | None) -> bool:
         if not self.are_shared:
             return False
@@ -185,10 +191,11 @@ class SharedBuffers:
             self._apply_kept()
         elif received:
             self._step.has_sent = True
-            # After a rollout, skip the small buffers. They got the kept values before the rollout,
-            # and must not lose the rollout's changes.
-            shared_already = self._small.places if self._follows_rollout else ()
-            self.all.write(received[-1], skipped={place.name for place in shared_already})
+            # After a rollout, skip the small buffers, so that they keep the rollout's changes. They
+            # got the kept values before the rollout. Other buffers may have no kept values (see
+            # `before_vote`), so they need this broadcast.
+            skipped_places = self._small.places if self._follows_rollout else ()
+            self.all.write(received[-1], skipped={place.name for place in skipped_places})
             if self._kept is not None:
                 # The kept values are older than those just written, so they must not be applied.
                 self._kept.is_applied = True
@@ -200,7 +207,7 @@ class SharedBuffers:
         self._save_for_rollback()
         if self._kept is not None and not self._follows_rollout:
             self._kept.apply()
-        self._follows_rollout = self._module.training and not torch.is_grad_enabled()
+        self._follows_rollout = self._is_rollout
 
     # ---- votes
 

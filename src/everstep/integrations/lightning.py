@@ -249,7 +249,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._manager is not None
         assert self._module is not None
         # Synchronise the module's buffers between the groups, as DDP does before a forward pass.
-        # As under DDP, a call within `no_sync()` makes the call after it skip the synchronisation.
+        # As under DDP, if this batch runs within `no_sync()`, the next batch does not synchronise.
         with self._no_sync_if_accumulating():
             reducer_of(self._module).before_wrapper_is_called()
         # The lighthouse displays `last_step` as the step at which the job will end. 0 means that
@@ -298,11 +298,12 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         step_counter.total.ready = step
         # `completed` is the Trainer's `global_step`. The Trainer adds one to it after this call.
         step_counter.total.completed = step - 1
-        if loop.batch_progress.current.ready % self._trainer.accumulate_grad_batches:
-            # This step had fewer batches than `accumulate_grad_batches`, since the epoch was at its
-            # end. But if a group has died in the step, the epoch goes on with that group's samples.
-            # Lightning would then treat the next batch as the middle of an accumulation, and add to
-            # the old gradients.
+        batches_in_epoch = loop.batch_progress.current.ready
+        is_mid_accumulation = batches_in_epoch % self._trainer.accumulate_grad_batches != 0
+        if is_mid_accumulation:
+            # Lightning steps in the middle of an accumulation only at the end of an epoch. But if a
+            # group has died in this step, the epoch goes on with that group's samples. Lightning
+            # then adds the next batch's gradients to the old ones, so clear the old ones here.
             self.lightning_module.zero_grad()
         self._update_epoch_length()
         return result

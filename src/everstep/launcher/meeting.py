@@ -107,6 +107,7 @@ def where_to_meet(options: ParsedOptions, node_rank: int | None, machine: Machin
         return meeting
     assert meeting.lighthouse is not None
     endpoints = (meeting.lighthouse.removeprefix("http://"), *others)
+    # `--rdzv-conf is_host=0` forbids this node to listen on any of the endpoints.
     may_host = FLAG.parse(options.rdzv_conf.get("is_host") or "1", "--rdzv-conf is_host")
     own_endpoints = [endpoints[0]] if meeting.hosts_lighthouse else []
     if may_host:

@@ -51,10 +51,7 @@ def config_file(path: str) -> dict[str, Written]:
             "TOML only if its name ends with .toml"
         )
     options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
-    section_entry = {key: value for key, value in table.items() if spelling.key(key) == SECTION}
-    # A `--config` file may have the section `fault_tolerance` only at its top level. But
-    # `_find_section` searches at any depth, so pass it nothing but that top-level entry.
-    section = _find_section(section_entry)
+    section = _top_level_section(table)
     known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
     in_section = {} if section is None else _section_values(section, where)
     return in_section | _table_values(options, where, prefix="", known=known - {"config"})
@@ -92,14 +89,21 @@ def _find_section(table: object) -> object:
     The result is {} for an empty section, and None if there is no such section.
     """
     if isinstance(table, dict):
-        for name, value in table.items():
-            if spelling.key(name) == SECTION:
-                return {} if not value or _is_null(value) else value
+        if (found := _top_level_section(table)) is not None:
+            return found
         table = list(table.values())
     if isinstance(table, list):
         for item in table:
             if (found := _find_section(item)) is not None:
                 return found
+    return None
+
+
+def _top_level_section(table: Mapping[str, object]) -> object:
+    """Return the table's entry `fault_tolerance`: {} if it is empty, and None if it is missing."""
+    for name, value in table.items():
+        if spelling.key(name) == SECTION:
+            return {} if not value or _is_null(value) else value
     return None
 
 

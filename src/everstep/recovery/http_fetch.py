@@ -347,7 +347,7 @@ class Fetch:
     def _check_digests(
         self, donor: _Donor, response: http.client.HTTPResponse, chunks: range
     ) -> None:
-        """Compare chunks that the primary has not sent with the primary's digests.
+        """Use the primary's digests to check the chunks that have not come from the primary.
 
         Such a chunk has come from another donor, or the joiner seems to hold it already. In the
         second case `own_digest` copies the joiner's own bytes into the arrival.

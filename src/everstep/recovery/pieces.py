@@ -233,6 +233,7 @@ class Pieces(Arrival):
         """Copy a chunk that has arrived intact from its buffer into its tensors."""
         buffer = self._receive_buffers.pop(index, None)
         if buffer is None:
+            # Either the chunk is copied already, or it was not fetched.
             return
         if not self._has_memory_for(index):
             self._dropped.add(index)
@@ -251,6 +252,8 @@ class Pieces(Arrival):
         self.fetched.add(index)
 
     def verified(self, index: int) -> None:
+        """Accept a chunk: either it has arrived intact, or our own bytes match the donor's."""
+        # This calls `filled`, which adds a chunk that has arrived to `fetched` or to `_dropped`.
         super().verified(index)
         if index not in self.fetched and index not in self._dropped:
             self.equal.add(index)

@@ -224,9 +224,9 @@ class Founding:
 
         Nothing is founded yet in two cases:
 
-        - A joiner's release has kept it out of an earlier quorum, which trained on. The joiner's
-          checkpoint may be outdated, so the joiner is told to start again.
-        - There are no founders, because every joiner has ranks that differ in their release.
+        - An earlier quorum trained on while a joiner was kept out for running another release. The
+          joiner's checkpoint may be outdated, so the joiner is told to start again.
+        - No joiner can be chosen, because none runs the same release on all its ranks.
         """
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]
         outdated = [peer.member for peer in peers if peer.may_be_outdated]
@@ -247,7 +247,7 @@ class Founding:
         state = self._state
         members = {peer.member: peer.address for peer in peers}
         # The members may have loaded different checkpoints. The history begins at the highest step
-        # among them, and the *founder* is the first member that has that step.
+        # among them. Only one member is called the *founder*: the first that has that step.
         steps = {peer.member: peer.hello.start_step for peer in peers}
         start_step = max(steps.values())
         first = state.new_quorum(members)

@@ -188,11 +188,11 @@ class Pace:
             recent = [sample for sample in self._recent if now - sample.at <= RECENT_S]
             current = _rate(recent[0], recent[-1]) if len(recent) > 1 else None
             usual = _usual_rate(graph)
-        # Count the points that have as many groups as the members have ever seen in a step.
-        points_with_all_groups = sum(
-            rate > 0 and point.groups >= self._full_pace.groups for point, rate in graph
-        )
-        if points_with_all_groups < POINTS_MIN:
+        most_groups_ever = self._full_pace.groups
+        points_with_all_groups = [
+            point for point, rate in graph if rate > 0 and point.groups >= most_groups_ever
+        ]
+        if len(points_with_all_groups) < POINTS_MIN:
             # This lighthouse has hardly seen the job with all its groups, but its members may have.
             usual = self._full_pace.steps_per_s or usual
         return {
