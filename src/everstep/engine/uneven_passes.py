@@ -111,10 +111,11 @@ class UnevenPasses:
     def may_be_uneven(self, members: Collection[MemberId]) -> bool:
         """Return whether the groups may make different numbers of passes from now on.
 
-        They may once a group has come or gone, in a loop with several passes in a step. A group of
-        several ranks then turns off optional reductions, such as the broadcast of the buffers.
+        That is possible if some step has had several passes of one module, and a group has come or
+        gone since the history's first step.
 
-        Call this after every commit with the step's members, so that all get the same answer.
+        Call this after every commit, with the step's members. The history's first call records them
+        in `first_members`. Later calls compare with that record, so all get the same answer.
         """
         # A group that leaves lowers the count, and one that starts later has a higher incarnation.
         count_and_newest = [

@@ -311,7 +311,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state.max_steps = self._max_steps()
         # Heartbeats carry this to the lighthouse, which displays at which step the job will end.
         engine_of(self.manager).presence.last_step = state.max_steps
-        # `step_committed` may have changed `is_main`. If so, tell the trainer.
+        # The engine updates `is_main` at each commit. If it has changed, tell the trainer.
         if self.is_main != state.is_world_process_zero:
             self._set_trainer_main(self.is_main)
         control = original(args, state, control)

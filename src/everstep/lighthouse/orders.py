@@ -257,9 +257,10 @@ def _check_that_others_hold_the_state(name: str, status: Status) -> None:
         for row in status["members"]
     )
     # The "missed" groups are those that the job waits for, because they may hold its state.
-    may_hold_more = name in _strangers(status) | {row["group"] for row in status["missed"]}
+    missed = {row["group"] for row in status["missed"]}
+    may_hold_newest_state = name in _strangers(status) or name in missed
     is_only_holder = is_holder and not holders - {name}
-    if may_hold_more or is_only_holder:
+    if may_hold_newest_state or is_only_holder:
         raise LookupError(
             f"no other group that trains has the state of group {name}, so the steps since the "
             "newest checkpoint may be lost. If you mean that, add --force"

@@ -122,7 +122,7 @@ def retrain(
         pool.submit(undisturbed, recipe, FIRST_SEED + run, dataset_size, sizes, validation_steps)
         for run in range(runs)
     ]
-    # These losses are the job's own: the replay validates the weights that the job has saved.
+    # The replay measures `losses` on the weights that the job has saved, not on its own weights.
     errors, losses = replayed.result()
     return Retraining(errors, validation_steps, losses, [other.result() for other in others])
 

@@ -59,9 +59,6 @@ from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 
 # A follower sends its leader a beat at least this often.
 BEAT_S = 0.125
-# After a failed collective, a follower sets `_resend_failure_at` to this, which makes `is_in_doubt`
-# true. The time itself does not matter, since only the leader resends a failure.
-_ANY_TIME = 0.0
 
 
 class Follower(ReplicaState):
@@ -258,7 +255,12 @@ class Follower(ReplicaState):
         # If a collective has failed on this rank, it stays in doubt even if the view does not say
         # so. The leader may have sent the view before it got this rank's report.
         has_failed = self._has_reported(CollectiveFailed, view.quorum_id)
-        self._resend_failure_at = _ANY_TIME if view.is_in_doubt or has_failed else None
+        self._set_in_doubt(is_in_doubt=view.is_in_doubt or has_failed)
+
+    def _set_in_doubt(self, *, is_in_doubt: bool) -> None:
+        # A member is in doubt while `_resend_failure_at` holds a time. On a follower any time will
+        # do, since only the leader resends a failure.
+        self._resend_failure_at = 0.0 if is_in_doubt else None
 
     def _has_reported(self, event_type: type, occasion: object) -> bool:
         """Return whether this rank has reported such an event in this quorum, attempt or unit."""
@@ -298,7 +300,7 @@ class Follower(ReplicaState):
                 if self.is_frozen or event.quorum_id != quorum_id:
                     return []
                 self._reported[CollectiveFailed] = quorum_id
-                self._resend_failure_at = _ANY_TIME
+                self._set_in_doubt(is_in_doubt=True)
                 fields: dict[str, object] = {
                     "quorum": str(quorum_id),
                     "peer": peer,
@@ -310,7 +312,7 @@ class Follower(ReplicaState):
                 if event.quorum_id != quorum_id:
                     return []
                 self._reported[CollectiveFailed] = quorum_id
-                self._resend_failure_at = _ANY_TIME
+                self._set_in_doubt(is_in_doubt=True)
             case AskToLeave():
                 self.wants_to_leave = True
             case ReadyToJoin() | Leave() | LookForDonor():

@@ -197,10 +197,9 @@ class ReplicaState:
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # It reports no state, but steps may have committed with its vote. Either it has dropped
-        # weights that differed, or it runs or ran along. Without this flag, the lighthouse would
-        # conclude from "no state" that its quorum has committed no step (P1). A Report sends it as
-        # `has_dropped`.
+        # A member without state has usually never voted, so the lighthouse concludes that its
+        # quorum has committed no step (P1). This flag, sent as `Report.has_dropped`, prevents that
+        # conclusion. It is set when the member begins to run along, or drops weights that differed.
         self.may_have_voted_without_state = False
 
         self._init_running_along()
@@ -354,7 +353,8 @@ class ReplicaState:
         The beginning and the end of a fetch are sent to the lighthouse at once.
         """
         begins_or_ends = self._store_recovery_report(report)
-        if begins_or_ends and self._next_beat_at is not None:
+        is_welcomed = self._next_beat_at is not None
+        if begins_or_ends and is_welcomed:
             return [Send(self.heartbeat(now))]
         return []
 
@@ -443,7 +443,10 @@ class ReplicaState:
         if self.has_left:
             return Wait("this group has left the job")
         if self.quorum is None:
-            return Return() if self.is_away and not self.stays_out else Wait(self.waiting_for)
+            if self.is_away and not self.stays_out:
+                # This group has stepped aside, and joins again when its script begins an iteration.
+                return Return()
+            return Wait(self.waiting_for)
         if self.is_frozen:
             return Wait(
                 "a group may have failed; the lighthouse asks every group, and decides who goes on"
