@@ -196,7 +196,10 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def _connect_to_store(self) -> None:
         me = self.membership
         self._store_client = connect_store(
-            host_and_port(me.store), lambda: self.is_condemned, token=me.token, keys=me.keys
+            host_and_port(me.store),
+            is_aborted=lambda: self.is_condemned,
+            token=me.token,
+            keys=me.keys,
         )
 
     def _gather(self, key: str, own_value: bytes) -> list[bytes]:
@@ -205,8 +208,9 @@ class QuorumGroup(ABC, Generic[WorkT]):
         client = self._store_client
         self._raise_if_condemned()
         assert client is not None
+        key_prefix = me.keys
         try:
-            return client.gather(me.keys + key, me.rank, me.size, own_value, me.timeout_s)
+            return client.gather(key_prefix + key, me.rank, me.size, own_value, me.timeout_s)
         except PeerLost as error:
             self._raise_if_condemned()
             raise PeerLost(f"quorum {me.quorum_id}: {error}", error.peer) from None

@@ -266,10 +266,12 @@ class Holdings:
         )
         answers = siblings.gather(shapes + weights.to_bytes(8, "little"))
         are_shapes_equal = all(answer.startswith(shapes) for answer in answers)
-        # Different shapes prove that the ranks hold parts, so no later comparison is needed.
-        self._must_compare_unclear = bool(unclear) and are_shapes_equal
+        if not unclear or not are_shapes_equal:
+            # No later comparison is needed. Different shapes prove that the ranks hold parts.
+            self._must_compare_unclear = False
+            return
         do_weights_differ = len(set(answers)) > 1
-        if self._must_compare_unclear and do_weights_differ:
+        if do_weights_differ:
             self._must_compare_unclear = False
             names = ", ".join(map(repr, unclear))
             text = _MAY_BE_SEVERAL_MODELS.format(size=siblings.size, names=names)

@@ -30,8 +30,10 @@ from everstep.settings.spelling import (
 
 T = TypeVar("T")
 
+# The keys of the script and of its arguments, in a config file and in the parsed command line.
 SCRIPT = "training_script"
 SCRIPT_ARGS = "training_script_args"
+
 RESTART_POLICY = choice("any-failed", "min-healthy", "group")
 
 SHORT_FLAGS = {"module": "-m", "redirects": "-r", "tee": "-t"}

@@ -90,6 +90,7 @@ class StepWatch:
             timeout_s=options.hang_timeout,
         )
         self._judge = StallJudge(policy)
+        # A learned limit is at least `floor_s`, but `--hang-timeout` can make `limit_s` shorter.
         shortest_limit_s = min(policy.floor_s, self._judge.limit_s)
         wanted_poll_s = max(shortest_limit_s / POLLS_PER_LIMIT_MIN, FASTEST_POLL_S)
         self._poll_s = min(wanted_poll_s, POLL_S)
@@ -123,7 +124,7 @@ class StepWatch:
 
     def start(self) -> None:
         self._has_started = True
-        if len(self._ended) == len(self._ranks):
+        if self._have_all_ended:
             self._is_over.set()
         if self._ranks:
             threading.Thread(target=self._run, name="everstep-steps", daemon=True).start()
@@ -136,8 +137,12 @@ class StepWatch:
         self._ended.add(name)
         # Report the final step count, since a short script may run entirely between two polls.
         self._report_steps(rank, rank.probe.stepped().steps)
-        if self._has_started and len(self._ended) == len(self._ranks):
+        if self._has_started and self._have_all_ended:
             self._is_over.set()
+
+    @property
+    def _have_all_ended(self) -> bool:
+        return len(self._ended) == len(self._ranks)
 
     def mark_stopping(self) -> None:
         """Report no more stalls, because the workers are being stopped."""
@@ -202,7 +207,7 @@ class StepWatch:
         if not steps or self._has_connected_manager(rank):
             return
         self.has_stepped_without_manager = True
-        stall = None if self._ended.issuperset(self._ranks) else self._stall
+        stall = None if self._have_all_ended else self._stall
         self._client.tell(NodeNews(round=str(self._round.round), steps=steps, stall=stall))
         on_training = self.on_training
         if steps >= STEPS_OF_TRAINING and on_training is not None:

@@ -124,6 +124,7 @@ class FailoverNode:
     @contextlib.contextmanager
     def running(self) -> Iterator["FailoverNode"]:
         """Be in the council until the block ends. Then hand the lead over, and stop voting."""
+        # Once the thread has started up, it sets this future's result to the Event that stops it.
         ready: concurrent.futures.Future[asyncio.Event] = concurrent.futures.Future()
 
         def thread_main() -> None:

@@ -72,7 +72,7 @@ class Jobs:
         settings: LighthouseSettings,
         journals: Journals | None,
         new_machine: NewMachine = make_machine,
-        doors: Callable[[], tuple[str, ...]] = tuple,
+        doors: Callable[[], tuple[str, ...]] = lambda: (),
     ) -> None:
         self._settings = settings
         self._new_machine = new_machine
@@ -185,6 +185,7 @@ class Jobs:
         orders = self.orders(job_id)
         status: Any = self._status_of(job_id)
         grace_s = job.machine.drain_grace_s()
+        # A case that passes an event to the job sets `answer`, and waits for the journal below.
         match request:
             case "kill":
                 return orders.kill(name, status, is_forced=is_forced)
@@ -315,7 +316,8 @@ class Jobs:
         record = journal.load() if journal is not None else self._records_of_crashed.get(job_id)
         is_journal_damaged = journal is not None and bool(journal.why_lost)
         machine = self._new_machine(job_id, self._settings, record, is_journal_damaged)
-        publish = functools.partial(self._publish, job_id, self.streams.begin(job_id))
+        append_to_event_log = self.streams.begin(job_id)
+        publish = functools.partial(self._publish, job_id, append_to_event_log)
         if record is not None:
             self.restored_at[job_id] = time.monotonic()
         job = Job(job_id, machine, self._server, self._crashed, publish, journal, self._executor)

@@ -280,7 +280,10 @@ class LinkClient(Generic[MessageT]):
                     RemoteProtocolError,
                 ) as error:
                     self._log_no_link(describe_error(error))
-                    if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ServerTimeoutError):
+                    could_not_connect = isinstance(
+                        error, aiohttp.ClientConnectorError | aiohttp.ServerTimeoutError
+                    )
+                    if could_not_connect:
                         self._try_other_doors()
                 now = time.monotonic()
                 if not self._has_ever_opened:
@@ -332,11 +335,13 @@ class LinkClient(Generic[MessageT]):
         if soft_deadline is not None:
             timeout_s = min(timeout_s, max(DIAL_TIMEOUT_MIN_S, soft_deadline - time.monotonic()))
         websocket = await asyncio.wait_for(dial(session, self._target, self._note_doors), timeout_s)
+        # `set_tcp_options` also returns the socket's descriptor.
         self._fd = set_tcp_options(websocket.get_extra_info("socket"))
         self.local_host, *_ = websocket.get_extra_info("sockname") or ("",)
         detail = "closed by this process"
         try:
-            detail = await self._serve(websocket, self._on_link_opened())
+            outbox = self._on_link_opened()
+            detail = await self._serve(websocket, outbox)
         finally:
             self._on_link_closed(detail)
             with contextlib.suppress(asyncio.TimeoutError):
@@ -398,7 +403,8 @@ class LinkClient(Generic[MessageT]):
             await self._wake_writer.wait()
             self._wake_writer.clear()
             while outbox:
-                # If the task is cancelled in this await, the frame has been handed over whole.
+                # `_serve` may cancel this task during the await. That does not lose the popped
+                # frame, because aiohttp has taken all of it by then.
                 await websocket.send_bytes(outbox.popleft())
 
     def _on_link_opened(self) -> collections.deque[bytes]:

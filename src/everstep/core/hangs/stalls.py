@@ -172,6 +172,7 @@ class StallJudge:
         return Stall(
             for_s=for_s,
             where=_described(places, is_busy=is_busy),
+            # If even the likeliest ranks only wait for others, no line on this node is to blame.
             line="" if likeliest.waits else (likeliest.line or "unknown"),
             ranks=len(likeliest.ranks),
             is_busy=is_busy,

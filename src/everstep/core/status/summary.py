@@ -83,7 +83,8 @@ def summary(
     # The pace's "history" is the points of a graph, which `history()` returns separately.
     del pace["history"]
     job_time = JobTime(**pace.pop("time"))
-    # The time since the last step counts as lost only while the job stands still.
+    # The members have accounted for the time up to `job_time.until`. The time since then counts as
+    # lost only while the job stands still.
     until = job_time.until if state in ("training", "finished") else at
     newest_incidents = list(reversed(chronicle.incidents))[:INCIDENTS_MAX]
     entries = {
@@ -266,8 +267,8 @@ def _has_agent(record: GroupRecord, job: Job) -> bool:
 
 def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict[str, object]:
     """Return a group's row. `member` is its row in the raw status, if it is connected."""
-    nodes = job["rendezvous"].get(record.name, {})
-    host = _host(record, member, nodes.get("machines", []))
+    rendezvous = job["rendezvous"].get(record.name, {})
+    host = _host(record, member, rendezvous.get("machines", []))
     doing = ""
     if member is not None:
         doing = member["section"] or member["activity"]
@@ -285,7 +286,7 @@ def _row(record: GroupRecord, member: Job | None, job_id: str, job: Job) -> dict
         "step": job["pace"]["step"] if record.state is GroupState.TRAINING else step,
         "doing": doing,
         "restarts": record.restarts,
-        "restarts_max": record.restarts_max or nodes.get("restarts_max", 0),
+        "restarts_max": record.restarts_max or rendezvous.get("restarts_max", 0),
         "failure": record.failure,
         "failed_at": round(record.failed_at, 3),
         "log": record.log,
@@ -336,16 +337,22 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     report = _agent_report(job, record.name)
     if record.state is not GroupState.FAILED:
         return None
-    has_agent_decided = bool(record.agent_action)
-    if not has_agent_decided:
-        # `_what_next` has the advice if the group's command is unknown (no agent has reported), or
-        # if an agent is still there to decide whether to restart the group.
-        if not report or _has_agent(record, job):
-            return None
-        gone = "no `everstep run` looks after it: if nothing else starts it again, run this"
-        return advice(gone, " on its node or on another: `", report["command"], "`")
-    # The agent has decided, and the group is FAILED instead of RESTARTING. So it was given up.
+    if record.agent_action:
+        # The agent has decided, and the group is FAILED instead of RESTARTING. So it was given up.
+        return _how_to_start_given_up(record, job_id, report)
+    if _has_agent(record, job):
+        # The agent may still restart the group.
+        return None
+    if not report:
+        # Only an agent's report tells the command that starts the group.
+        return None
+    gone = "no `everstep run` looks after it: if nothing else starts it again, run this"
+    return advice(gone, " on its node or on another: `", report["command"], "`")
+
+
+def _how_to_start_given_up(record: GroupRecord, job_id: str, report: Job) -> Advice:
     options = option_words(rdzv_id=job_id, replica_group_id=record.name)
+    # The command is cut in two where `--lighthouse` is inserted when it is shown (advice.py).
     command = report.get("command") or ("everstep run ", f" {options} SCRIPT")
     then: Advice = ("Then",)
     if report.get("can_restart"):

@@ -141,7 +141,7 @@ class Pruner:
         for name in names:
             on_progress()
             self._storage.delete(f"{checkpoint.folder}/{name}")
-        # `sizes` lists every file in the folder. If a user has added one, the folder stays.
+        # `size_by_file` lists every file in the folder. If a user has added one, the folder stays.
         if len(names) == len(checkpoint.size_by_file):
             self._storage.delete_if_empty(checkpoint.folder)
         return True
