@@ -237,7 +237,7 @@ class CatchUp:
         assert progress.sweep is not None
         sweep = progress.sweep
         if pieces.fetched:
-            # Not every fetched chunk counts as done: the next update may make some differ again.
+            # A chunk of a weight may not stay current if its optimizer state has not arrived too.
             sweep.fetched.update(map(pieces.name_of, pieces.fetched_that_count_as_done()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
@@ -283,13 +283,13 @@ class CatchUp:
             self._state.load_parts(donors_state, differing)
         if lacking := pieces.unknown_parts or self._state.lacking_modules():
             self._wait_for_script(progress, begun.quorum_id, lacking)
-        elif roles or not progress.entered_exactly:
-            self._update_standing(progress, begun.quorum_id, pieces.repairs)
-        else:
+        elif progress.entered_exactly and not roles:
             # The entry has copied everything, and no module or optimizer is registered. A tensor
             # that differs now may be one that each group keeps for itself, and without `roles`
             # nothing tells it from a weight. So no difference counts as a fault.
-            self._update_standing(progress, begun.quorum_id, ())
+            self._update_standing(progress, begun.quorum_id, repairs=())
+        else:
+            self._update_standing(progress, begun.quorum_id, pieces.repairs)
 
     def _differing_parts(
         self,
@@ -299,8 +299,8 @@ class CatchUp:
         pieces: Pieces,
     ) -> list[str]:
         """Return the parts that differ in a tensor, or in a *plain value* such as a counter."""
-        # If the state was exact and this check has replaced no weight, each group is assumed to
-        # keep plain values of its own.
+        # Suppose that the state was exact, and this check has replaced no weight. A plain value
+        # that differs now is then assumed to be this group's own, and is left alone.
         keeps_own_values = progress.was_exact and not pieces.repairs
         differing = []
         for name in own_state:
@@ -454,10 +454,10 @@ def _differs(
     assert isinstance(own_state, Mapping)
     assert isinstance(donors_state, Mapping)
     # `flatten` splits a state into its tensors and a `tree` of all the rest, with the plain values.
-    # `pieces.changed` has the addresses of the storages in which the check has changed a byte. The
-    # tensors of `donors_state` are views of the memory that the check has written into.
     tree, tensors = flatten({"": donors_state})
+    # The tensors of `donors_state` are views of the memory that the check has written into.
     storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
+    # `pieces.changed` has the addresses of the storages in which the check has changed a byte.
     if storages & pieces.changed:
         return True
     if not compares_values:

@@ -232,24 +232,17 @@ class Evaluation:
         elif not self._await_beginning():
             # This listener gets no shares, so `run` evaluates all of them itself.
             return self._shares_on_all_ranks({})
-        # The loop below may evaluate the share again. Ranks that hold parts of the model would all
-        # have to do that together, and they have no way to agree on it.
-        may_try_again = self._siblings_with_copies is not None or self._presence.group_size == 1
+        holds_whole_model = self._siblings_with_copies is not None or self._presence.group_size == 1
         shares: dict[int, Share] = {}
         # `source` is the member that sends its buffers. The loop repeats only if that one fails.
         for source in range(self._share_count):
             began_at = time.monotonic()
             has_buffers = self._share_buffers(source, buffers)
-            waited_s = time.monotonic() - began_at
+            buffers_s = time.monotonic() - began_at
             own = empty if self._is_listener else evaluate(self._own_number)
             own = msgspec.structs.replace(own, has_buffers=has_buffers)
-            took_s = time.monotonic() - began_at - waited_s
-            # The time spent on the buffers counts toward SHARE_TIMEOUT_S.
-            timeout_s = max(SHARE_TIMEOUT_S - waited_s, SHARE_TIMEOUT_FACTOR * took_s)
-            if self._is_listener:
-                # A listener has no share to time, so it uses the timeout of a collective. The wait
-                # for a member ends earlier if its sums arrive, or if it leaves the quorum.
-                timeout_s = self._presence.replica.config.collective_timeout_s
+            own_share_s = time.monotonic() - began_at - buffers_s
+            timeout_s = self._timeout_for_shares(buffers_s, own_share_s)
             shares = {self._own_number: own} | self._exchange_shares(own, timeout_s)
             have_buffers = [
                 share.has_buffers for number, share in shares.items() if number < self._share_count
@@ -257,12 +250,25 @@ class Evaluation:
             # Were all shares evaluated with the same buffers? That always holds for a single share.
             used_same_buffers = len(have_buffers) < 2 or all(have_buffers)
             source_has_answered = source in shares
-            if used_same_buffers or source_has_answered or not may_try_again:
+            if used_same_buffers or source_has_answered:
+                break
+            if not holds_whole_model:
+                # All ranks of the group would have to evaluate again together, and they have no way
+                # to agree on that.
                 break
             # The source has died before all had its buffers. The next member takes its place.
             # The changed name gives the retry its own keys in the stores.
             self._name += "'"
         return self._shares_on_all_ranks(shares)
+
+    def _timeout_for_shares(self, buffers_s: float, own_share_s: float) -> float:
+        """Return how long to wait for the others' shares, given this member's own durations."""
+        if self._is_listener:
+            # A listener has no share to time, so it uses the timeout of a collective. The wait for
+            # a member ends earlier if its sums arrive, or if it leaves the quorum.
+            return self._presence.replica.config.collective_timeout_s
+        # The time spent on the buffers counts toward SHARE_TIMEOUT_S.
+        return max(SHARE_TIMEOUT_S - buffers_s, SHARE_TIMEOUT_FACTOR * own_share_s)
 
     def _shares_on_all_ranks(self, shares: dict[int, Share]) -> dict[int, Share]:
         """Leave out the shares that another rank lacks, if the ranks hold parts of the model.
@@ -330,29 +336,57 @@ class Evaluation:
         """
         if not len(buffers) or self._is_listener:
             return True
-        is_source = self._own_number == source
-        peers = range(self._share_count) if is_source else [source]
+        if self._own_number == source:
+            self._send_buffers(buffers)
+            return True
+        return self._receive_buffers(source, buffers)
+
+    def _send_buffers(self, buffers: EvaluationBuffers) -> None:
+        """Send each other member with a share the buffers in which it differs from this member."""
+        for peer, keys in self._compare_buffers(buffers, range(self._share_count)).items():
+            self._exchange_pieces(peer, buffers.size_of(keys), buffers.content(keys))
+
+    def _receive_buffers(self, source: int, buffers: EvaluationBuffers) -> bool:
+        """Overwrite the buffers that differ from those of `source`. Return False if that fails."""
+        keys = self._compare_buffers(buffers, [source]).get(source)
+        if keys is None:
+            return False
+        size = buffers.size_of(keys)
+        received = self._exchange_pieces(source, size, content=b"")
+        if len(received) != size:
+            return False
+        buffers.overwrite(keys, received)
+        return True
+
+    def _compare_buffers(
+        self, buffers: EvaluationBuffers, peers: Iterable[int]
+    ) -> dict[int, list[int]]:
+        """Return the keys of the differing buffers, for each peer that answers in time.
+
+        Both sides get both sets of digests, so the peer computes the same keys.
+        """
         own = buffers.digests()
         answers = self._exchange_bytes(
             "digests", msgspec.msgpack.encode(own), peers, SHARE_TIMEOUT_S
         )
-        for peer, answer in answers.items():
-            # Both sides have both sets of digests, so they compute the same keys and size. Each
-            # piece is one exchange, in which the receiver sends empty bytes.
-            keys = differing_keys(own, msgspec.msgpack.decode(answer, type=Digests))
-            size = buffers.size_of(keys)
-            content = buffers.content(keys) if is_source else b""
-            pieces = []
-            for start in range(0, size, PIECE_BYTES):
-                piece = content[start : start + PIECE_BYTES]
-                received = self._exchange_bytes(f"buffers {start}", piece, [peer], SHARE_TIMEOUT_S)
-                if not received:
-                    break
-                pieces.append(received[peer])
-            if not is_source and sum(map(len, pieces)) == size:
-                buffers.overwrite(keys, b"".join(pieces))
-                return True
-        return is_source
+        return {
+            peer: differing_keys(own, msgspec.msgpack.decode(answer, type=Digests))
+            for peer, answer in answers.items()
+        }
+
+    def _exchange_pieces(self, peer: int, size: int, content: bytes) -> bytes:
+        """Transfer `size` bytes of buffers piece by piece, and return what has come from `peer`.
+
+        Both sides call this, the receiver with an empty `content`. It stops if a piece fails.
+        """
+        pieces = []
+        for start in range(0, size, PIECE_BYTES):
+            piece = content[start : start + PIECE_BYTES]
+            received = self._exchange_bytes(f"buffers {start}", piece, [peer], SHARE_TIMEOUT_S)
+            if not received:
+                break
+            pieces.append(received[peer])
+        return b"".join(pieces)
 
     def _exchange_shares(self, own: Share, timeout_s: float) -> dict[int, Share]:
         """Return the shares of all other members that are alive and come in time."""

@@ -135,9 +135,12 @@ class SampleSources:
         # `slots` is the number of parts into which a source has divided the step's samples. It is 0
         # for a source that has not drawn.
         drawing = [contribution for contribution in by_source.values() if contribution.slots]
-        # If no source has drawn, as in a second optimizer's step, the script is using its last
-        # batches again. The weight is then 1, or stays 0 if those batches did not count before.
-        self._last_weight = max((row.weight for row in drawing), default=min(self._last_weight, 1))
+        if drawing:
+            self._last_weight = max(row.weight for row in drawing)
+        else:
+            # The script is using its last batches again, as in a second optimizer's step. The
+            # weight is then 1, or stays 0 if those batches did not count before.
+            self._last_weight = min(self._last_weight, 1)
         # The step header gets one row that combines all sources. Its `digest` makes the lineage
         # depend on the samples. Its `draws` lets the ranks of a group check that they drew alike.
         combined = Contribution(

@@ -262,17 +262,18 @@ class Starter:
         except WorkerNotStarted:
             self._discard(interpreter)
             raise
-        # The channel stays open only if a standby may follow, to hear of the worker's import of
-        # torch. A program (--no-python) has no use for a standby.
-        if launch.run_as is RunAs.COMMAND or not self._settings.count:
-            interpreter.channel.close()
-        else:
+        # A program (--no-python) has no use for a standby.
+        may_get_standby = launch.run_as is not RunAs.COMMAND and self._settings.count != 0
+        if may_get_standby:
+            # The channel stays open, so that the worker can report its import of torch.
             threading.Thread(
                 target=self._prepare_next_start,
                 args=(interpreter.channel, launch),
                 name="everstep-standby",
                 daemon=True,
             ).start()
+        else:
+            interpreter.channel.close()
         return WatchedProcess(interpreter.pid, started_at)
 
     def _discard(self, interpreter: _Interpreter) -> None:
@@ -355,7 +356,7 @@ def _send_go(interpreter: _Interpreter, cpus: frozenset[int], fds: _Descriptors)
 
 def _expect(interpreter: _Interpreter, expected: bytes, timeout_s: float) -> None:
     """Wait for the interpreter's next message. Any but `expected` raises WorkerNotStarted."""
-    # select() cannot watch descriptors above 1023, and a lighthouse in this process opens many.
+    # Unlike select(2), poll(2) takes descriptors above 1023. A lighthouse in the agent opens many.
     poller = select.poll()
     poller.register(interpreter.channel, select.POLLIN)
     if not poller.poll(timeout_s * 1000):

@@ -190,7 +190,8 @@ def batches_of(line: list[Commit], records: Records) -> list[list[list[int]]]:
         batches = [step.samples for step in commit.steps if step.samples]
         unrecorded = commit.contributors - len(commit.steps)
         if unrecorded:
-            # A Batch that is drawn before a process's first step is filed under the weights "".
+            # If the commit has resumed, assume that the dead worker had just started. A Batch has
+            # the weights "" until its process has made a step.
             weights = "" if commit.is_resumed else commit.steps[0].before
             candidates = drawn_by_weights.get(weights, [])
             count_before_commit = bisect.bisect([batch.at for batch in candidates], commit.at)

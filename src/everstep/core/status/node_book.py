@@ -99,8 +99,9 @@ class NodeBook:
         is_new_run = not self._nodes and launched.started_at > self._newest_started_at
         if self._first_launch is None or is_new_run:
             self._begin_run(launched)
+        # `last_stall` helps to explain why the run has ended. A new link shows that the run goes
+        # on, unless the operator has stopped it.
         if not self.is_stopped:
-            # A group starts again, so an earlier stall is not how the run ends.
             self.last_stall = ""
         self._newest_started_at = max(self._newest_started_at, launched.started_at)
         self._nodes[link] = _Node(group, spec)
