@@ -146,8 +146,11 @@ class Contributions(Mapping[MemberId, Contribution]):
             raise RemoteProtocolError(_INVALID_SUM)
         limbs = list(map(int, row))
         first = _contribution([limbs[at : at + _LIMBS] for at in range(0, ROW_NUMBERS, _LIMBS)])
-        # Each group must have `drawing_ranks` slots, and the first group must have the lowest ones.
-        if first.slot >= drawing_ranks or first.slots != drawing_ranks * len(self):
+        # The first group must have the lowest slots.
+        if first.slot >= drawing_ranks:
+            return None
+        # Each group must have `drawing_ranks` slots.
+        if first.slots != drawing_ranks * len(self):
             return None
         # Each slot must fit into its lowest limb, the only one that is set below.
         if first.slots > _LIMB_MASK:
@@ -263,7 +266,10 @@ class StepHeader:
     # ---- results
 
     def digest(self, made_by: bytes) -> bytes:
-        """Return a digest of all rows and of `made_by`, which names the quorums that reduced."""
+        """Return a digest of all rows and of `made_by`, which the caller supplies.
+
+        `made_by` stands for how the step's results came about (see `made_by` in journal.py).
+        """
         return xxhash.xxh3_128_digest(self._digest + made_by)
 
 

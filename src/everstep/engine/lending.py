@@ -65,6 +65,7 @@ def roles_of(comparison: Comparison) -> Roles:
             add_role(parameter, Role(number, is_weight=True))
             for state_tensor in optimizer.state.get(parameter, {}).values():
                 add_role(state_tensor, Role(number))
+    # Weights that are in no optimizer get a Role without a number, and are sent last.
     for module in comparison.modules().values():
         for parameter in module.parameters():
             add_role(parameter, Role(is_weight=True))
@@ -128,10 +129,12 @@ class Lender:
 
     def _lend_to(self, standing: Standing, begun: Beginning, moment: Moment) -> None:
         """Lend the state if this member is the donor of a partial member with this `standing`."""
-        # A rank here is a group's position in the quorum, and `begun.rank` is this group's.
-        # `begun.partial` has each partial member's progress, and `begun.donors` its donor's rank.
-        readers = [rank for rank, reported in begun.partial.items() if reported is standing]
-        if self._transport is None or not any(begun.donors[it] == begun.rank for it in readers):
+        # `begun` identifies each group by its position in the quorum.
+        own_position = begun.rank
+        readers = [
+            position for position, its_standing in begun.partial.items() if its_standing is standing
+        ]
+        if self._transport is None or not any(begun.donors[it] == own_position for it in readers):
             return
         assert begun.quorum_id is not None
         self._loan_key = loan_key(begun.quorum_id, begun.attempt_id, moment)

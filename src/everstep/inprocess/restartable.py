@@ -257,6 +257,7 @@ class _Run:
                 try:
                     self._clean_up()
                 except Exception:
+                    # Log what the function has raised, since no next attempt will log it.
                     self._log_error(logging.ERROR)
                     raise
 

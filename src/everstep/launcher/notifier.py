@@ -158,9 +158,6 @@ class Notifier:
             # This is no outage: the lighthouse answers, but it is of release 0.2.0 or does not know
             # the job.
             self._outage_since = None
-            # `_last_answer` is kept even here. A restarted lighthouse does not know a job that has
-            # ended while it was down. An agent must then report the end itself, and the turn in
-            # `_last_answer` says which agent does (`_poll_at_end`).
 
     def _send(self, alarm: Alarm, body: str) -> None:
         assert self._sender is not None
@@ -250,8 +247,9 @@ class Notifier:
         if is_answered:
             self._poll(is_last=True)
             return
-        # The lighthouse does not answer, so an agent must report the end itself. Only the one with
-        # turn 0 does, and only if the lighthouse cannot have handed that alarm to another agent.
+        # The poll has failed. For example, the lighthouse is gone, or it has restarted and no
+        # longer knows the job. So an agent must report the end itself. Only the one with turn 0
+        # does, and only if the lighthouse cannot have handed that alarm to another agent.
         if self._exit_code is None or self._outage_turn != 0 or self._is_end_left_to_lighthouse:
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(

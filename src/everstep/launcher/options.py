@@ -174,6 +174,7 @@ def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
     """Run `everstep config show`: print each option's value, and where it came from."""
     # If this runs within a worker, ignore the variables that tie that worker to its job.
     options = read(arguments, without_job(environ), command_line.SHOW_COMMAND)
+    # `--json` and `--origin` belong to this command alone, so `options` does not have them.
     switches = command_line.parse(arguments, command_line.SHOW_COMMAND)
     if "json" in switches:
         _show_as_json(options, with_origin="origin" in switches)

@@ -168,20 +168,23 @@ class MembersGroup(torch.distributed.ProcessGroup):
         # All members' tables must have the same shape, so they first agree on the longest part.
         longest = torch.tensor([max(part.nbytes for part in inputs)], device="cpu")
         self._engine.allreduce(longest, op="max").wait()
-        # `rows` is indexed as [receiver][sender].
-        rows = torch.stack(
-            [_make_rows(len(members), part, my_rank, int(longest)) for part in inputs]
+        # There is a table for each receiver, with a row for each sender.
+        tables = torch.stack(
+            [
+                _make_rows(len(members), part, filled_row=my_rank, min_bytes=int(longest))
+                for part in inputs
+            ]
         )
 
         def copy_results() -> None:
-            for member, row, output in zip(members, rows[my_rank], outputs, strict=True):
+            for member, row, output in zip(members, tables[my_rank], outputs, strict=True):
                 if _is_filled(row):
                     _copy_rows(row.unsqueeze(0), [output])
                 else:
                     output.zero_()
                     self._abort_for_missing(member, "send its part")
 
-        return _Work([self._engine.allreduce(rows, op="sum")], outputs, copy_results)
+        return _Work([self._engine.allreduce(tables, op="sum")], outputs, copy_results)
 
     def all_to_all_single(
         self,

@@ -164,6 +164,7 @@ class WorkerBook:
         The last two cases hold for LATE_RESTART_S. A group that has finished may always connect
         again. Its script may have a second training, or may have crashed while saving the model.
         """
+        # A process without an agent has the worker name "".
         has_agent = any(workers)
         if not has_agent:
             if self._absent_at_finish.get(group) == "":
@@ -312,14 +313,15 @@ class Agents:
         # Even exit code 0 is a failure if the link has closed, since no Goodbye can come any more.
         if not report.is_clean or peer.link is None:
             return out + self.fail(peer, self._book.why_ended(peer.hello.workers), now)
-        # The worker has exited with 0. In a group of several ranks that needs no action, since rank
-        # 0 sends the Goodbye.
-        if len(peer.hello.workers) == 1:
-            # The worker's Goodbye may still be on the way. The link normally closes after the last
-            # message, but a forked child may keep it open, so the wait has a timeout.
-            self._detector.expect_end(
-                peer.member, "it ended without a Goodbye", now + self._state.config.leave_grace_s
-            )
+        if len(peer.hello.workers) != 1:
+            # One of several ranks has exited with 0. That needs no action: rank 0 says Goodbye.
+            return out
+        # The only worker has exited with 0, and its Goodbye may still be on the way. The link
+        # normally closes after the last message. A forked child may keep the link open, so the wait
+        # has a timeout.
+        self._detector.expect_end(
+            peer.member, "it ended without a Goodbye", now + self._state.config.leave_grace_s
+        )
         return out
 
     def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
@@ -405,6 +407,7 @@ class Agents:
 
     def _judge_silent_member(self, peer: Peer, now: float) -> list[Effect]:
         """Judge the progress of a silent but living member, by extrapolating its last heartbeat."""
+        # This restarts the timeout for silence. `peer.heard_at` stays the time of the last message.
         self._detector.heard(peer.member, now)
         beat = peer.heartbeat
         silent_s = now - peer.heard_at
@@ -427,6 +430,7 @@ class Agents:
             self._book.left_out.add(member.replica_id)
             if cause not in NOT_FENCED:
                 workers = self._workers_to_kill(member)
+                # A superseded member's group has started again, so it must not be reported as lost.
                 if cause is not Cause.SUPERSEDED:
                     self._note_how_others_went_on(member)
                 out += self._fence(self._book.condemn(workers, self._state.history))

@@ -189,7 +189,7 @@ class _Group(msgspec.Struct):
 
         Running for `quick_s` counts as training only for the earlier starts, not for the latest.
         """
-        has_trained_earlier = self.first_trained_start not in (0, self.start_number)
+        has_trained_earlier = 0 < self.first_trained_start < self.start_number
         return self.steps == 0 and not has_trained_earlier
 
     @property
@@ -516,7 +516,7 @@ class RestartMachine:
         if isinstance(answer, Exhausted):
             code = _give_up_code(answer.were_restarts_allowed)
             return self._give_up(group, code, why, answer.why, now)
-        return self._restart_after_failure(group, why, answer, now)
+        return self._restart_after_failure(group, why, pause_s=answer, now=now)
 
     def _restart_after_failure(
         self, group: _Group, why: str, pause_s: float, now: float
