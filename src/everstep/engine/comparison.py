@@ -225,32 +225,16 @@ class Comparison:
         peer is gone it raises StepInterrupted or PeerLost, and nothing has changed here.
         """
         layout = self._parameters.look_again()
-        # First find the last step at which the weights were known to be equal. The message names
-        # it, and the tolerance for rounding grows with the number of steps since then.
-
         # For weights on a device, the vote has carried the digest of the previous step.
         digest_step = step if layout.is_on_host else step - 1
-        # A part is compared every `layout.parts` steps. So the part that differs now was still
-        # equal at `earlier_step`, provided that this member was already comparing then.
-        earlier_step = digest_step - layout.parts
-        was_comparing = self._first_step is not None and self._first_step <= earlier_step
-        last_compared_step = earlier_step if was_comparing else None
+        last_compared_step = self._last_compared_step(digest_step, layout.parts)
         steps = [self._first_step, last_compared_step, self._levelled_at]
         # The shift makes the unsigned 64-bit digest fit into an int64.
         own = [layout.digest >> 1, *(_NO_STEP if at is None else at for at in steps)]
         gathered = group.allgather(torch.tensor(own, device="cpu"))
-        layouts, first_steps, last_compared_steps, levelled_steps = gathered.T.tolist()
-
-        # Take the latest step at which any member saw equal weights. A new member may know of none.
-        # Members that round differently compare no digests, so for them only the levelling counts.
-        equal_at = max(levelled_steps) if max(levelled_steps) >= 0 else max(last_compared_steps)
-        if equal_at >= 0:
-            when = f"since a step between {equal_at} and {step}"
-        else:
-            when = f"at step {step}, when it was first compared"
-            # Groups begin with equal weights, so fall back on the earliest step that was compared.
-            equal_at = min((at for at in first_steps if at >= 0), default=step)
-        if len(set(layouts)) > 1:
+        layout_digests, first_steps, last_compared_steps, levelled_steps = gathered.T.tolist()
+        equal_at, when = _when_last_equal(step, first_steps, last_compared_steps, levelled_steps)
+        if len(set(layout_digests)) > 1:
             # The members do not even have the same parameters.
             rows, what = first_difference(group, layout.texts, names)
             return _real_difference(rows, names, f"{what}, {when}")
@@ -270,11 +254,10 @@ class Comparison:
                 self._first_step = step
             return Finding(Verdict.EQUAL)
 
-        # The message names the first parameter that differs by more than rounding, and adds `when`.
-        # But `when` is known to be true only of the part that the vote has compared. So sort that
-        # part's parameters to the front.
-        suspects = layout.indices(digest_step % layout.parts)
-        differing.sort(key=lambda index: index not in suspects)
+        # The message names the first parameter that differs by more than rounding. Begin with the
+        # parameters that the vote has compared, since `when` is known to be true only for them.
+        compared_in_vote = layout.indices(digest_step % layout.parts)
+        differing.sort(key=lambda index: index not in compared_in_vote)
         for watched in (layout.watched[index] for index in differing):
             if not differs_by_rounding(group, watched.parameter, step - equal_at):
                 what = f"{watched.name} differs, {when}"
@@ -284,6 +267,15 @@ class Comparison:
         text = _ROUNDING.format(name, when, names[0]) if self._levelled_at is None else ""
         self._levelled_at = step
         return Finding(Verdict.ROUNDING, text=text, what=f"{name} differs by rounding, {when}")
+
+    def _last_compared_step(self, digest_step: int, parts: int) -> int | None:
+        """Return the last step before `digest_step` that compared the same part of the weights.
+
+        The part was still equal then. Return None if this member was not yet comparing.
+        """
+        earlier_step = digest_step - parts
+        was_comparing = self._first_step is not None and self._first_step <= earlier_step
+        return earlier_step if was_comparing else None
 
     def find_odd_scripts(
         self, group: ProcessGroupWithVotes, members: Sequence[MemberId], operation: str
@@ -356,6 +348,23 @@ def are_equal(least: int, least_negated: int) -> bool:
     # The sum is the lowest digest minus the highest, so it is 0 only if all are equal. It is
     # positive if no member had a digest, since both numbers are then NOTHING.
     return least + least_negated >= 0
+
+
+def _when_last_equal(
+    step: int, first_steps: list[int], last_compared_steps: list[int], levelled_steps: list[int]
+) -> tuple[int, str]:
+    """Return the last step at which the weights were known to be equal, and a phrase for messages.
+
+    The tolerance for rounding grows with the number of steps since then. Each list has an entry for
+    each member, which is _NO_STEP if the member knows no such step.
+    """
+    # Members that round differently compare no digests, so for them only the levelling counts.
+    equal_at = max(levelled_steps) if max(levelled_steps) >= 0 else max(last_compared_steps)
+    if equal_at >= 0:
+        return equal_at, f"since a step between {equal_at} and {step}"
+    # Groups begin with equal weights, so fall back on the earliest step that was compared.
+    equal_at = min((at for at in first_steps if at >= 0), default=step)
+    return equal_at, f"at step {step}, when it was first compared"
 
 
 def _real_difference(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:

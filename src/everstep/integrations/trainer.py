@@ -92,9 +92,9 @@ def write_on_main(
         return write_if(is_main=manager.participating_rank() == 0)
 
     is_written = engine_of(manager).run_in_first_group(write_if_first)
-    # `participating_rank` counts a dead first group until the lighthouse notices the death. So
-    # it may be that nobody has written. In that case the next group writes now, since
-    # `run_in_first_group` has already set its `is_main`.
+    # Nobody has written if the first group is dead and the lighthouse has not noticed that yet: the
+    # dead group then still has `participating_rank` 0. `manager.is_main` does not lag like that,
+    # since `run_in_first_group` passes it on to the first group that has survived.
     if not is_written and manager.is_main:
         write_if(is_main=True)
 

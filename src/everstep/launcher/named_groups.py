@@ -40,20 +40,12 @@ def group_ids(
     name = options.replica_group_id
     first_group = 0
     if not name and not meeting.is_alone:
-        # `nodes_max` is the size of a group, and `nodes_started` is how many nodes Slurm has
-        # started (0 if unknown). Suppose that each group of 2 nodes is a Slurm job of its own. Then
-        # every group has the nodes 0 and 1, and only the Slurm job's id tells the groups apart.
-        is_size_fixed = nodes_min == nodes_max
-        is_exactly_one_group_started = is_size_fixed and node.nodes_started == nodes_max
-        is_at_most_one_group_started = is_size_fixed and 0 < node.nodes_started <= nodes_max
-        groups_in_job = options.num_replica_groups or count
-        runs_all_groups = count >= groups_in_job
-        if is_exactly_one_group_started and _expects_other_groups(options, count):
+        if _is_group_a_slurm_job(options, node, count):
             # The id is missing only if SLURM_JOB_ID is unset while Slurm's other variables are set.
             name = f"job-{node.slurm_job_id}" if node.slurm_job_id else hostname
-        elif is_at_most_one_group_started and runs_all_groups:
-            pass  # the groups are numbered from 0, whatever this node's number is
-        elif node.number is not None and is_size_fixed:
+        elif _runs_all_groups_under_slurm(options, node, count):
+            first_group = 0
+        elif node.number is not None and nodes_min == nodes_max:
             # With 2 nodes to a group and `count` 4, nodes 0 and 1 run the groups 0 to 3, nodes 2
             # and 3 run the groups 4 to 7, and so on.
             first_group = node.number // nodes_max * count
@@ -75,6 +67,28 @@ def group_ids(
     if count == 1:
         return (name,)
     return tuple(f"{name}-{index}" for index in range(count))
+
+
+def _is_group_a_slurm_job(options: ParsedOptions, node: NodePlacement, count: int) -> bool:
+    """Return whether Slurm has started the nodes of exactly one group, and more groups will come.
+
+    Suppose that each group of 2 nodes is a Slurm job of its own. Then every group has the nodes 0
+    and 1, and only the Slurm job's id tells the groups apart.
+    """
+    nodes_min, nodes_max = options.nnodes
+    return nodes_min == nodes_max == node.nodes_started and _expects_other_groups(options, count)
+
+
+def _runs_all_groups_under_slurm(options: ParsedOptions, node: NodePlacement, count: int) -> bool:
+    """Return whether this node runs every group, and Slurm has started at most one group's nodes.
+
+    The node's groups are then numbered from 0, whatever the node's own number is.
+    """
+    nodes_min, nodes_max = options.nnodes
+    is_size_fixed = nodes_min == nodes_max
+    groups_in_job = options.num_replica_groups or count
+    # `nodes_started` is 0 if the number of nodes is unknown.
+    return is_size_fixed and 0 < node.nodes_started <= nodes_max and count >= groups_in_job
 
 
 def _expects_other_groups(options: ParsedOptions, count: int) -> bool:

@@ -350,9 +350,9 @@ class Checkpointer(Checkpoints):
     def save(self, state: Mapping[str, object]) -> None:
         self.is_asked_for = False
         if self._has_save_to_begin:
-            # Rank 0 decides when a checkpoint is due, and does so only after the previous save has
-            # completed or failed there. On another rank that save may still run, for example
-            # because its storage hangs. Rank 0 no longer needs its data, so cancel that save.
+            # Rank 0 asks for a new save only after the previous save has completed or failed on
+            # rank 0. Another rank may still be writing its part of the previous save, for example
+            # to storage that hangs. Nobody needs that part any more, so cancel the writing.
             if self._latest_save is not None:
                 self._latest_save.cancel()
             with _not_a_hang():

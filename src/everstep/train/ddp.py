@@ -208,12 +208,11 @@ class DistributedDataParallel(torch.nn.Module):
         local_state = self._save_state()
         if not self._options.shares_initial_parameters:
             return local_state
-        # `buffers.all` leaves out empty buffers, and those that DDP is told to ignore.
-        shared = {place.name for place in self._reducer.buffers.all.places}
-        if not self._options.shares_initial_buffers:
-            shared = set()
-        buffers = dict(self.module.named_buffers()).keys()
-        return {name: local_state[name] for name in (buffers - shared) & local_state.keys()}
+        unsynced_buffers = dict(self.module.named_buffers()).keys() & local_state.keys()
+        if self._options.shares_initial_buffers:
+            # The sync covers all buffers except empty ones, and those that DDP is told to ignore.
+            unsynced_buffers -= {place.name for place in self._reducer.buffers.all.places}
+        return {name: local_state[name] for name in unsynced_buffers}
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         # `copy` and `pickle` call this method, so both produce an Unmanaged module.

@@ -168,8 +168,8 @@ class ShardedLoader(Generic[Shard]):
 
     def _batches(self) -> Generator[Any, None, None]:
         check_not_replaced(self._engine, self, self._name)
-        # The script may have left its last loop, as by `break`, with a batch that it did not train
-        # on. Draw that batch again, unless something was trained or reduced since the last vote.
+        # The script may have left its last loop, as by `break`, after it drew a batch. If it has
+        # not begun to train on that batch, rewind, so that this loop draws the batch again.
         if not self._engine.has_begun_batch:
             self._rewind()
         while True:
@@ -371,19 +371,24 @@ class ShardedLoader(Generic[Shard]):
             for shard, reduced in zip(self._path or [], self._reduced, strict=False):
                 if reduced:
                     self._open_shards[shard].commit(reduced)
+        # A script may draw batches after its last backward pass, to train on them in the next step.
         prefetched = self._unreduced_batches if decision.committed else 0
-        latest = self._latest_batch
         self._rewind()
         if prefetched:
-            # The script has drawn batches after its last backward pass, and will train on them in
-            # the next step. `_rewind` has just forgotten them, so plan that step and draw as many
-            # again. If that ends with the very batch that the script holds, they count for the next
-            # step. Otherwise this group's path or share has changed, and the draws are undone.
-            self._plan_step()
-            for _ in range(prefetched):
-                self._draw()
-            if self._latest_batch[0] is not latest[0]:
-                self._rewind()
+            self._count_for_next_step(prefetched)
+
+    def _count_for_next_step(self, prefetched: int) -> None:
+        """Make the batches that the script has drawn ahead count for the next step, if possible.
+
+        `_rewind` has forgotten these batches, so this plans the next step and draws them again.
+        """
+        held_by_script = self._latest_batch
+        self._plan_step()
+        for _ in range(prefetched):
+            self._draw()
+        if self._latest_batch[0] is not held_by_script[0]:
+            # This group's path or share has changed, so the script's batches are not of that step.
+            self._rewind()
 
     def _rewind(self) -> None:
         """Forget what was drawn and is not committed, so that it is drawn again."""

@@ -260,7 +260,7 @@ class RendezvousMachine:
             missing = self._rounds.size - len(self._rounds.ranks)
             why = f"{missing} nodes did not come back after a restart of the lighthouse"
             out += self._rounds.dissolve(why)
-        # A round that still stands has enough of its nodes back, and they may all have finished.
+        # Close the rendezvous if the round still stands and its nodes have all finished.
         return out + self._check_round("its nodes are back")
 
     # ---- messages of nodes
