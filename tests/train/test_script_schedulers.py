@@ -1,5 +1,7 @@
 """A scheduler that the script steps itself keeps to the job's steps, in every group."""
 
+import gc
+
 import pytest
 import torch
 from torch.optim.lr_scheduler import ExponentialLR
@@ -79,3 +81,21 @@ def test_a_rate_that_the_script_sets_after_a_first_step_that_aborted_is_kept():
         scheduler.optimizer.param_groups[0]["lr"] = 0.5
         step(is_good=True)
         assert scheduler.optimizer.param_groups[0]["lr"] == 0.5
+
+
+def test_a_scheduler_is_resumed_though_the_script_has_frozen_the_garbage_collector(tmp_path):
+    def three_steps():
+        with es.Manager() as manager:
+            _, scheduler, step = make(manager)
+            es.Checkpointer(manager, tmp_path)
+            gc.freeze()
+            for _ in range(3):
+                step(is_good=True)
+                scheduler.step()
+            assert gc.get_freeze_count() > 0
+        return scheduler.last_epoch
+
+    try:
+        assert [three_steps(), three_steps()] == [3, 6]
+    finally:
+        gc.unfreeze()

@@ -12,10 +12,12 @@ A scheduler refers to its optimizer, but the optimizer has no reference back. So
 found with `gc.get_referrers`; torch offers no other way.
 """
 
+import contextlib
 import copy
 import dataclasses
 import gc
 import inspect
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -68,7 +70,8 @@ class ScriptSchedulers:
         The first call is slow, since it looks at every object of the process.
         """
         if self._found is None:
-            schedulers = _schedulers_of(self._optimizers)
+            with _unfrozen(self._optimizers[0]):
+                schedulers = _schedulers_of(self._optimizers)
             # Leave out the schedulers within another, such as a SequentialLR. The outer one's state
             # contains theirs.
             inner = [
@@ -178,6 +181,30 @@ def _count_equal_settings(scheduler: Any, saved: dict[str, Any]) -> int:
         for key, value in vars(scheduler).items()
         if key not in _STEP_COUNTERS
     )
+
+
+@contextlib.contextmanager
+def _unfrozen(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    """Undo `gc.freeze()` within the block, if that has hidden the optimizer from searches.
+
+    Scripts call `gc.freeze()` to shorten garbage collections. An optimizer that is not frozen was
+    made after that call, and so were its schedulers.
+    """
+    is_frozen = _is_frozen(optimizer)
+    if is_frozen:
+        gc.unfreeze()
+    try:
+        yield
+    finally:
+        if is_frozen:
+            gc.freeze()
+
+
+def _is_frozen(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether a search fails to find the optimizer as the owner of its own attributes."""
+    # Depending on the version of Python, an object refers to its __dict__ or to the values in it.
+    owners = gc.get_referrers(vars(optimizer), optimizer.param_groups)
+    return all(owner is not optimizer for owner in owners)
 
 
 def _schedulers_of(optimizers: tuple[torch.optim.Optimizer, ...]) -> list[Any]:
