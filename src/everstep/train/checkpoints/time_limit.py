@@ -67,7 +67,8 @@ class TimedWork:
         self._on_timeout = on_timeout
         # This is set when the work ends or is cancelled.
         self._stop_watchdog = threading.Event()
-        # This is set when there is nothing to wait for: the work has ended, or was given up.
+        # This is set when there is nothing to wait for: the work has ended, or was given up. The
+        # watchdog sets it, so that a timeout has been reported by then.
         self.is_over = threading.Event()
 
     def start(self) -> None:
@@ -80,6 +81,7 @@ class TimedWork:
             # A Manager may end in an `atexit` handler, where some Python versions start no threads.
             # The work then runs on this thread, without a timeout.
             self._run()
+            self.is_over.set()
         else:
             watchdog.start()
 
@@ -93,7 +95,6 @@ class TimedWork:
             self._work()
         finally:
             self._stop_watchdog.set()
-            self.is_over.set()
 
     def _run_watchdog(self) -> None:
         try:
