@@ -229,6 +229,14 @@ def test_a_subscription_without_a_lighthouse_is_a_config_error() -> None:
         es.subscribe_events()
 
 
+def test_a_subscription_that_is_closed_after_its_end_has_no_next_event() -> None:
+    with lighthouse() as running, quorum_of_two(running):
+        with subscribed(running, after="oldest", follow=False) as events:
+            assert list(events)
+        with pytest.raises(StopIteration):
+            events.next(timeout_s=0.0)
+
+
 def test_a_job_that_is_not_served_is_named_when_only_the_past_is_asked_for() -> None:
     with lighthouse() as running, subscribed(running, follow=False) as events:
         with pytest.raises(ConfigError, match="no job 'job' here; jobs: none"):

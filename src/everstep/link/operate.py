@@ -302,6 +302,9 @@ class Subscription:
                 self._socket.shutdown(socket.SHUT_RDWR)
         if self._thread.ident is not None:
             self._thread.join(CONNECT_TIMEOUT_S)
+        # The end marker may have been dropped with the events.
+        with contextlib.suppress(queue.Full):
+            self._queue.put_nowait(None)
 
     def __enter__(self) -> "Subscription":
         return self.open()
