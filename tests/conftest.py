@@ -1,6 +1,7 @@
 """Fixtures for every test, and the check that the whole session leaves nothing behind."""
 
 import faulthandler
+import gc
 import os
 import signal
 from collections.abc import Generator, Iterator
@@ -13,6 +14,8 @@ from tests.support.leaks import LeakWatch, use_temp_dir
 from tests.support.processes import Spawner
 
 TO_FAIL_S = 20.0  # for a test that hangs to end what it started, before the whole run is ended
+# Some Python versions freeze a few hundred objects by themselves.
+FROZEN_OBJECTS_MIN = 10_000
 
 # Started in the background of a script, the tests would hand an ignored SIGINT on to every process they start.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -86,6 +89,17 @@ def _note_leaks(request: pytest.FixtureRequest, leak_watch: LeakWatch) -> Iterat
     """Autouse and first, hence torn down after the other fixtures of the module."""
     yield
     leak_watch.note(request.node.nodeid)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_imported_objects() -> None:
+    """Keeps the million objects of torch and of the collected tests out of the collector's work.
+
+    Each es.Optimizer looks through all other objects for its schedulers. Some tests unfreeze them.
+    """
+    if gc.get_freeze_count() < FROZEN_OBJECTS_MIN:
+        gc.collect()
+        gc.freeze()
 
 
 @pytest.fixture
