@@ -20,8 +20,8 @@ def test_who_has_the_base_gets_the_difference_and_the_others_the_whole_list() ->
     for link, name in enumerate("abc", start=1):
         roster.add(peer(name, link))
     base, new = quorum(1, "a", "b"), quorum(2, "a", "b", "c")
-    roster.split_by_known(base, None, base.member_ids)
-    groups = roster.split_by_known(new, base, new.member_ids)
+    roster.member_lists_for(base, None, base.member_ids)
+    groups = roster.member_lists_for(new, base, new.member_ids)
     added = new.members[2]
     assert groups == [
         (MembersChange(base.id, (), (added,)), (1, 2)),
@@ -33,11 +33,11 @@ def test_a_new_link_knows_no_list() -> None:
     roster = Roster()
     roster.add(peer("a", 1))
     base, new = quorum(1, "a"), quorum(2, "a", "b")
-    roster.split_by_known(base, None, base.member_ids)
+    roster.member_lists_for(base, None, base.member_ids)
     roster.disconnect(1)
-    assert roster.split_by_known(new, base, base.member_ids) == []
+    assert roster.member_lists_for(new, base, base.member_ids) == []
     roster.add(peer("a", 2))
-    assert roster.split_by_known(new, base, base.member_ids) == [
+    assert roster.member_lists_for(new, base, base.member_ids) == [
         (MembersChange(None, (), new.members), (2,))
     ]
 

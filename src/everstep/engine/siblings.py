@@ -145,7 +145,7 @@ class Siblings:
         # Having left the job is not enough. The scripts may still evaluate after their last step,
         # and a rank that gave up here would leave the others waiting in their next collective.
         replica = self._presence.replica
-        if replica.has_left and replica.has_ended_rank:
+        if replica.has_left and replica.has_some_script_ended:
             raise GroupDrained
 
     @contextlib.contextmanager

@@ -153,8 +153,8 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> _Blame:
     """
     # The stacks are not needed if another rank is already known to wait for the hung rank.
     # `waiting` lists the ranks that have shown this by opening a section that is marked as a wait.
-    # `blamed_by` is a waiting rank whose limit was applied to the hung rank.
-    is_known_to_be_waited_for = bool(hung.waiting) or hung.blamed_by is not None
+    # `judged_by_limit_of` is a waiting rank whose limit was applied to the hung rank.
+    is_known_to_be_waited_for = bool(hung.waiting) or hung.judged_by_limit_of is not None
     if is_known_to_be_waited_for:
         return _Blame(hung.rank, hung.waiting)
     verdicts = {rank: waits_for_others(text) for rank, text in stacks.items()}

@@ -185,8 +185,8 @@ class Hung(Finding, frozen=True):
     # The ranks that wait for the hung one, each with the section in which it waits.
     waiting: tuple[tuple[int, str], ...] = ()
     # A rank without a limit of its own is judged by the limit of a rank that waits for it (R5).
-    # In that case `blamed_by` is the waiting rank, and `clock` belongs to the waiting rank.
-    blamed_by: int | None = None
+    # In that case `judged_by_limit_of` is the waiting rank, and `clock` belongs to the waiting rank.
+    judged_by_limit_of: int | None = None
 
 
 class _Rank(msgspec.Struct):
@@ -431,7 +431,8 @@ class HangJudge:
         # A blocker within its own limits is left alone. One without limits is judged by `clock`.
         unlimited = [blocker for blocker in blockers if not self._is_judged_by_own_limits(blocker)]
         return [
-            self._declare_hung(blocker, clock, now, blamed_by=rank.number) for blocker in unlimited
+            self._declare_hung(blocker, clock, now, judged_by_limit_of=rank.number)
+            for blocker in unlimited
         ]
 
     def _blocking_ranks(self, waiter: _Rank, clock: Clock) -> list[_Rank]:
@@ -459,7 +460,7 @@ class HangJudge:
         return any(self.limits.is_unlimited_on_purpose(name) for name in names)
 
     def _declare_hung(
-        self, rank: _Rank, clock: Clock, now: float, blamed_by: int | None = None
+        self, rank: _Rank, clock: Clock, now: float, judged_by_limit_of: int | None = None
     ) -> Hung:
         """Mark the rank as hung, and restart the timeouts of the ranks that waited for it."""
         rank.is_hung = True
@@ -470,9 +471,9 @@ class HangJudge:
                 names = [section.name for section in other.view.sections if section.waits]
                 waiting += [(other.number, name) for name in names]
         detail = clock.describe(now)
-        if blamed_by is not None:
+        if judged_by_limit_of is not None:
             detail = f"another rank waits for it: {detail}"
-        return Hung(rank.number, detail, clock, tuple(waiting), blamed_by)
+        return Hung(rank.number, detail, clock, tuple(waiting), judged_by_limit_of)
 
 
 def _is_blocked_by(waiter: _Rank, blocker: _Rank, clock: Clock) -> bool:

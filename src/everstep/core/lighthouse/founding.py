@@ -274,7 +274,7 @@ class Founding:
         source = founder if init_sync else None
         # Switch tells the members to enter the quorum. It carries the member list, either whole or
         # as a difference from a `base` quorum. A first quorum has no base, so all get it whole.
-        forms = self._roster.split_by_known(first, base=None, members=first.member_ids)
+        forms = self._roster.member_lists_for(first, base=None, members=first.member_ids)
         for member_list, links in forms:
             out.append(Send(Switch(first.id, member_list, lineage, source), links))
         why = f"history {state.history}, initial state from {source or 'each member'}"

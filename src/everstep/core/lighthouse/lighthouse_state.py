@@ -167,7 +167,7 @@ class Roster:
             if peer and peer.link is not None and quorum.id not in peer.known_lists
         ]
 
-    def split_by_known(
+    def member_lists_for(
         self, new: Quorum, base: Quorum | None, members: Iterable[MemberId]
     ) -> list[tuple[MembersChange, tuple[int, ...]]]:
         """Return the member list of `new` for `members`, in at most two forms, each with its links.

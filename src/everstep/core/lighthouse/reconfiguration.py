@@ -453,7 +453,7 @@ class Reconfigurer:
             state.leaving.discard(member)
         out.append(state.persist())
         # Those who have the old member list get only the difference, and the others the whole list.
-        for change, links in self._roster.split_by_known(new, old, survivors):
+        for change, links in self._roster.member_lists_for(new, old, survivors):
             grant = Grant(
                 round=round_.id,
                 quorum_id=new.id,
@@ -599,7 +599,7 @@ class Reconfigurer:
         state = self._state
         assert state.current is not None
         unaware = self._roster.unaware_of(state.current)
-        member_lists = self._roster.split_by_known(state.current, base=None, members=unaware)
+        member_lists = self._roster.member_lists_for(state.current, base=None, members=unaware)
         return [Send(Switch(state.current.id, change), links) for change, links in member_lists]
 
     def next_deadline(self) -> float | None:
@@ -651,7 +651,7 @@ class Reconfigurer:
         state.proposals[new.id] = new
         state.latest_proposal = new
         out: list[Effect] = [state.persist()]
-        for change, links in self._roster.split_by_known(new, current, current.member_ids):
+        for change, links in self._roster.member_lists_for(new, current, current.member_ids):
             out.append(Send(Proposal(new.id, change), links))
         return [*out, of_quorum(EventKind.QUORUM_PROPOSED, new, current)]
 
@@ -659,7 +659,7 @@ class Reconfigurer:
         proposal = self._state.latest_proposal
         if proposal is None:
             return []
-        member_lists = self._roster.split_by_known(proposal, self._state.current, [member])
+        member_lists = self._roster.member_lists_for(proposal, self._state.current, [member])
         return [Send(Proposal(proposal.id, change), links) for change, links in member_lists]
 
     def stop(self) -> None:

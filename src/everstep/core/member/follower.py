@@ -241,7 +241,7 @@ class Follower(ReplicaState):
         self.plan = view.plan
         self.has_left = view.has_left
         self.is_departing = view.is_departing
-        self.has_ended_rank = view.has_ended_rank
+        self.has_some_script_ended = view.has_some_script_ended
         self.others_stay = view.others_stay
         self.refusal = view.refusal
         self.waiting_for = view.waiting_for

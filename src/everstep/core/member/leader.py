@@ -242,7 +242,7 @@ class Leader(Replica):
             return []
         if isinstance(event, Leave):
             # The script has ended on the rank that reports.
-            self.has_ended_rank = True
+            self.has_some_script_ended = True
         reports = self._reports[type(event)]
         reports[rank] = event
         return self._on_all_reported(event, reports, now) if len(reports) == self.group_size else []
@@ -380,7 +380,7 @@ class Leader(Replica):
             donor=self.donor,
             donors_named=self.donors_named,
             is_departing=self.is_departing,
-            has_ended_rank=self.has_ended_rank,
+            has_some_script_ended=self.has_some_script_ended,
         )
 
 

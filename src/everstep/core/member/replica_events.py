@@ -490,7 +490,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     # The group is asked to leave or has left (Replica.is_departing).
     is_departing: bool = False
     # The script has ended on some rank of the group.
-    has_ended_rank: bool = False
+    has_some_script_ended: bool = False
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):

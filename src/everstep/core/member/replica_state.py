@@ -218,7 +218,7 @@ class ReplicaState:
         # It has left a job that goes on without it, or that others have finished.
         self.others_stay = False
         # In a group of several ranks: the script has ended on one of them.
-        self.has_ended_rank = False
+        self.has_some_script_ended = False
         # This refusal has ended its part in the job. The training thread raises it as an error.
         self.refusal: Refused | None = None
 
