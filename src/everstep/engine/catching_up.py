@@ -164,6 +164,8 @@ class CatchUp:
 
         # `roles` tells which tensors are weights, and which are a weight's optimizer state.
         roles = roles_of(self._comparison)
+        # `first_weights` may have fetched tensors that the script has not created yet, such as an
+        # optimizer's moments. These *unplaced* tensors need not be fetched again.
         pieces = Pieces(
             self._state.save(), roles, choose, reusable_regions=first_weights.unplaced_tensors
         )
@@ -237,7 +239,8 @@ class CatchUp:
         assert progress.sweep is not None
         sweep = progress.sweep
         if pieces.fetched:
-            # A chunk of a weight may not stay current if its optimizer state has not arrived too.
+            # Not every fetched chunk counts as done. If a weight's chunk has arrived without its
+            # optimizer state, the next update can make that chunk wrong again.
             sweep.fetched.update(map(pieces.name_of, pieces.fetched_that_count_as_done()))
         sweep.equal.update(map(pieces.name_of, pieces.equal))
         sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
@@ -330,12 +333,10 @@ class CatchUp:
         Equal weights are not enough. This rank's optimizer must also have stepped, which shows that
         it makes the same update as the donor's.
         """
-        # If the state was exact and this rank's optimizer has stepped since, any difference comes
-        # from that step. It is no fault if rounding explains it.
-        tests_own_step = progress.was_exact and progress.has_stepped
-        faults = [
-            repair for repair in repairs if not tests_own_step or repair.roundings > ROUNDINGS_MAX
-        ]
+        faults = repairs
+        if progress.was_exact and progress.has_stepped:
+            # The differences come from this rank's own step. Those from rounding are no faults.
+            faults = [repair for repair in repairs if repair.roundings > ROUNDINGS_MAX]
         if not faults or not self._comparison.expects_equal_weights:
             if progress.has_stepped:
                 self.standing = Standing.WHOLE

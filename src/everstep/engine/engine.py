@@ -705,6 +705,7 @@ class Engine:
         self._turns.take(turn)
         # Warn of a loop like `for step in range(1000)`, if this process began after step 0.
         self.own_count.check_loop(self.known_step(), self.presence)
+        # If other groups make more backward passes in this step, take part in their reductions.
         self.uneven_passes.close(holds_state=not self.runs_along_now)
         self.modules.average_gradients()
         self.modules.flush()
@@ -799,7 +800,10 @@ class Engine:
     def _contribution(self, is_of_backward: bool) -> tuple[Contribution, Reduction | None]:
         """Return what this rank tells the others about the samples that it drew for the step.
 
-        The second value has the details for each source of samples, or is None with fewer than two.
+        If the script has several sources of samples, the second value is an extra reduction that
+        tells the same for each source. Otherwise the second value is None.
+
+        `is_of_backward` is True if the contribution is sent with the gradients of a backward pass.
         """
         drawn, source_headers = self.samples.contribution(is_of_backward=is_of_backward)
         return self.uneven_passes.with_current_weight(drawn), source_headers
@@ -817,7 +821,8 @@ class Engine:
         name = f"{self.current_step()}.{self._evaluations_since_step}"
         copies = self.holdings.copies_of_all()
         siblings = None if copies is None else copies.siblings
-        # The others do not expect a group that has missed the last step and has joined again.
+        # The others do not expect a group that has missed the last step and has joined again. Such
+        # a group passes no members and no listeners, and so evaluates all batches alone.
         is_expected = self._last_step_taken_part_in == self.known_step()
         members = self._main_rank.last_members if is_expected else ()
         listeners = self._listeners if is_expected else ()

@@ -224,8 +224,8 @@ class Founding:
 
         Nothing is founded yet in two cases:
 
-        - An earlier quorum trained on while a joiner was kept out for running another release. The
-          joiner's checkpoint may be outdated, so the joiner is told to start again.
+        - A joiner's checkpoint may be outdated, because the job has trained while that joiner was
+          kept out for running another release. The joiner is told to start again.
         - No joiner can be chosen, because none runs the same release on all its ranks.
         """
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]

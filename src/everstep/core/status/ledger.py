@@ -137,12 +137,15 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         )
 
     def taken_over(self, spent: Spent, at: float) -> "JobTime":
-        """Return the job's time for a member that loads it at `at`. `spent` is its own ledger.
+        """Return the totals for a member that loads them at `at`, from a peer or a checkpoint.
 
-        The totals do not cover the gap from `until` to `at`. If the member was already running at
-        `until`, this method assumes that the totals come from a living peer. That peer has waited
-        during the gap, so the gap counts as disturbed. If the member started later, the gap is
-        added to no total, and so counts as a restart of the whole job.
+        The totals end at `until`. How the gap from `until` to `at` counts depends on their source:
+
+        - From a living peer: the peer has waited for the transfer, so the gap counts as disturbed.
+        - From a checkpoint: the gap is added to no total, and so counts as a restart of the job.
+
+        The source is assumed to be a peer if the member was already running at `until`. `spent` is
+        the member's own ledger, and shows how long the member has been running.
         """
         gap_s = at - self.until
         was_running = 0 < gap_s < spent.total_ms / 1e3
