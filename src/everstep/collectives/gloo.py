@@ -60,13 +60,11 @@ TAKE_DOWN_TIMEOUT_S = 1.0
 # afterwards, because peers keep sending until they learn of the abort. A closed connection would
 # answer them with a reset, which can leave their send stuck.
 LINGER_S = 0.1
-# The next two say how long `check_connections` tolerates a dead connection before it aborts.
-#
-# In the first case, Gloo has closed our end. That need not be a failure: a peer that has its result
-# may leave while our operation is still finishing. So the operation gets this long to end.
+# If Gloo has closed our end of a connection, `check_connections` aborts the group after this time.
+# A peer that has its result may leave while our operation is still finishing, which is no failure.
 OWN_END_CLOSED_GRACE_S = 0.1
-# In the second case, the peer has closed its end and ours is still open. Usually Gloo reads the
-# remaining data and then closes ours. If it has not done so after this time, it never will.
+# If only the peer has closed its end, `check_connections` aborts the group after this time. Usually
+# Gloo reads the remaining data and closes our end. If it has not done so by then, it never will.
 PEER_END_CLOSED_GRACE_S = 0.5
 HELPER_NAME = "everstep-gloo"
 _OPTIONS = {op: torch_private.allreduce_options(op) for op in ReduceOp}
@@ -154,8 +152,7 @@ class GlooWork:
             if error is not None:
                 # Record the error in the group now, since `wait` may never be called again.
                 self._group.record_error(error)
-                # Calling `record_error` again records nothing new, and returns a fresh exception.
-                self._make_error = partial(self._group.record_error, error)
+                self._make_error = partial(self._group.exception_for, error)
         # torch's Work holds on to the tensor, and to the group's sockets.
         self._work = None
         self._group.forget(self)
@@ -172,6 +169,11 @@ def _error_of(work: torch_private.TorchWork, timeout: timedelta) -> str | None:
     except RuntimeError as error:
         return str(error)
     return None
+
+
+def _is_transport_error(error: str) -> bool:
+    # The text of a transport error names a source file of Gloo.
+    return "gloo/" in error
 
 
 # The groups that were taken down with stuck operations, each with those operations. Freeing a group
@@ -282,18 +284,18 @@ class GlooGroup(QuorumGroup[GlooWork]):
             raise self.failure()
         return self._add_pending(GlooWork(self, start(self._gloo)))
 
-    def record_error(self, error: str) -> BaseException:
-        """Record an operation's error, and return the exception to raise for it.
+    def record_error(self, error: str) -> None:
+        """Record an operation's error.
 
         After a transport error the group is unusable, and all later operations raise that error.
+        Any other error, such as that of a tensor that cannot be reduced, leaves the group usable.
         """
-        # Transport errors name a source file of Gloo. Any other error, such as that of a tensor
-        # that cannot be reduced, leaves the group usable.
-        if "gloo/" not in error:
-            return RuntimeError(error)
-        if self._failure is None:
+        if _is_transport_error(error) and self._failure is None:
             self._failure = self._to_peer_lost(error)
-        return self.failure()
+
+    def exception_for(self, error: str) -> BaseException:
+        """Return the exception to raise for an error. Call `record_error` first."""
+        return self.failure() if _is_transport_error(error) else RuntimeError(error)
 
     def cut(self, *, is_idle: bool = False) -> None:
         """Sever the sockets of a condemned group.

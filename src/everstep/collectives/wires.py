@@ -254,10 +254,10 @@ class Wires:
     def has_pending_exchange(self, operation: int) -> bool:
         """Return whether another member waits in an exchange numbered `operation` or lower.
 
-        This member has issued a reduction as number `operation`, without an exchange before it.
-        Suppose a frame with that number or a lower one has arrived. Then its sender is in an
-        exchange instead of that reduction. A higher number is normal: its sender is ahead of us.
-        We only peek at the frame, so a later `exchange` can still read it.
+        Call this while waiting for a reduction that was issued without an exchange before it.
+        `operation` is the reduction's number. A frame with that number or a lower one shows that
+        its sender is in an exchange instead of the reduction. A higher number is normal: its sender
+        is ahead of us. We only peek at the frame, so a later `exchange` can still read it.
         """
         for sock in self.incoming:
             assert sock is not None

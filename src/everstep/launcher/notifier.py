@@ -146,7 +146,11 @@ class Notifier:
         return isinstance(hosted, FailoverNode) and hosted.standing().is_voter
 
     def _note_failed_poll(self, error: EverstepError) -> None:
-        if self._outage_since is None:
+        if not isinstance(error, LighthouseUnreachable):
+            # This is no outage: the lighthouse answers, but it is of release 0.2.0 or does not know
+            # the job.
+            self._outage_since = None
+        elif self._outage_since is None:
             self._outage_since = time.monotonic()
         is_new_error = str(error) != self._last_error
         # Do not warn once the lighthouse has heard of the group's end. It may have restarted since
@@ -154,10 +158,6 @@ class Notifier:
         if isinstance(error, ConfigError) and is_new_error and not self._is_end_left_to_lighthouse:
             log.warning("--notify gets no alarms from the lighthouse: %s", error)
         self._last_error = str(error)
-        if not isinstance(error, LighthouseUnreachable):
-            # This is no outage: the lighthouse answers, but it is of release 0.2.0 or does not know
-            # the job.
-            self._outage_since = None
 
     def _send(self, alarm: Alarm, body: str) -> None:
         assert self._sender is not None

@@ -335,6 +335,7 @@ class TorchrunOptions:
         NAME,
         "The job's name at the lighthouse. Default: EVERSTEP_JOB_ID, else `default`. A job on "
         "a single node with its own lighthouse gets a random name.",
+        # This is torchrun's default. settings.py ignores it, and chooses as the help says.
         default="none",
     )
     rdzv_conf: Mapping[str, str] = option(

@@ -173,11 +173,9 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
     policy = _restart_policy(options, groups)
     run_as = _run_as(options)
     python = spelling.path(spelling.variable(machine.environ, "PYTHON_EXEC")) or machine.python
-    # Whether the lighthouse may send this node to another group that lacks a node. It may not if
-    # the scheduler's numbers fix the nodes' ranks (RankPolicy.INFRASTRUCTURE).
-    any_group = (
-        may_change_group(options, placement, groups) and spec.ranks is not RankPolicy.INFRASTRUCTURE
-    )
+    scheduler_fixes_ranks = spec.ranks is RankPolicy.INFRASTRUCTURE
+    # Whether the lighthouse may send this node to another group that lacks a node.
+    any_group = may_change_group(options, placement, groups) and not scheduler_fixes_ranks
     node = msgspec.structs.replace(
         spec,
         machine=options.node_name or conf.node_id or host,
@@ -325,9 +323,10 @@ def _job_id(
     if is_given or job_id:
         check_job_id(options.named("rdzv_id"), job_id)
         return job_id
-    # A job that no other node will join can have a random name. With replica groups, `max_nodes`
-    # is the size of one group. Even if it is 1, other nodes may join with groups of their own.
-    is_private = options.max_nodes == 1 and (meeting.is_alone or not groups)
+    # With replica groups, `max_nodes` limits only one group. Other nodes may bring more groups.
+    may_other_groups_join = bool(groups) and not meeting.is_alone
+    # A job that no other node will join can have a random name.
+    is_private = options.max_nodes == 1 and not may_other_groups_join
     return secrets.token_hex(8) if is_private else "default"
 
 

@@ -178,8 +178,8 @@ def _ipv6(name: str) -> str:
 def _ipv4(name: str) -> str:
     """Accept a numeric host only if the resolver would read it as the user meant it.
 
-    The user means decimal numbers, so both readings are compared. For `10.0.0.01` both are
-    10.0.0.1, which is returned. `010.0.0.1` is refused, since the resolver reads `010` as octal 8.
+    The user means decimal numbers, but the resolver takes a leading zero for octal. So `010.0.0.1`
+    is refused, since it would be 8.0.0.1. `10.0.0.01` is 10.0.0.1 either way, which is returned.
     """
     # `resolved` is the resolver's reading, or "" if it does not take the name for an address.
     try:

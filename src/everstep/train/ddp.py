@@ -162,7 +162,7 @@ class DistributedDataParallel(torch.nn.Module):
         keys_only_in_module = local_state.keys() - state
         if keys_only_in_module:
             # The script may be about to change the module, such as by pruning. So the next forward
-            # pass calls `_load` again, and reports the keys in `differing` if they still differ.
+            # pass calls `_load` again, and reports only the keys that still differ then.
             self._reducer.differing = sorted(state.keys() ^ local_state.keys())
             return
         self._reducer.differing = []

@@ -210,9 +210,10 @@ class Follower(ReplicaState):
         # initial state, and then there is nothing to apply.
         if gets_state and has_fetched:
             self._has_to_apply = True
-        if had_state and view.evictions != self.evictions:
-            # The group has lost its state. Remember the attempt, because this rank's script must
-            # still get the units that the leader's script has got (see `ReplicaState.given_in`).
+        has_lost_state = had_state and view.evictions != self.evictions
+        if has_lost_state:
+            # The leader's script may have got results in this attempt that this rank's script has
+            # yet to get. So keep the attempt's count of units (see `ReplicaState.given_in`).
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
         is_new_round = view.round != self.round
         self._copy_fields(view)
@@ -258,8 +259,8 @@ class Follower(ReplicaState):
         self._set_in_doubt(is_in_doubt=view.is_in_doubt or has_failed)
 
     def _set_in_doubt(self, *, is_in_doubt: bool) -> None:
-        # A member is in doubt while `_resend_failure_at` holds a time. On a follower any time will
-        # do, since only the leader resends a failure.
+        # The base class's `is_in_doubt` is True while `_resend_failure_at` is not None. The 0.0 is
+        # a placeholder, since only the leader resends a failure.
         self._resend_failure_at = 0.0 if is_in_doubt else None
 
     def _has_reported(self, event_type: type, occasion: object) -> bool:
