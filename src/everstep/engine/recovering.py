@@ -174,7 +174,9 @@ class Recovery:
         """
         if not self._is_state_checked and self.steps_committed >= CHECK_AFTER_STEPS:
             self._is_state_checked = True
-            if self._presence.replica.lighthouse or self._state.has_checkpointer:
+            # Without a lighthouse no group can join, so the state is never sent.
+            has_lighthouse = bool(self._presence.replica.lighthouse)
+            if has_lighthouse or self._state.has_checkpointer:
                 self._state.check()
         if self.checkpoints.is_asked_for:
             with self._presence.timekeeper.section("checkpoint"):

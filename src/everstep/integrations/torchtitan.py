@@ -364,7 +364,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
     def _write_if_first(self, curr_step: int, last_step: bool = False) -> bool:
         """Let the first group write a checkpoint if one is due. Return whether this group wrote."""
         if not self._manager.is_running:
-            # The caller is `end`, which has checked `is_first` already.
+            # torchtitan is writing a seed checkpoint. Such a run joins no job, so it always writes.
             return self._write_if_due(curr_step, last_step)
         if not self.is_first:
             return False
@@ -391,7 +391,7 @@ class _ReplicaGroup(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # 
         ):
             # With this interval, a checkpoint is due at any step.
             self.checkpointer.interval = 1
-            self._write_if_first(self._committed_step)
+            self._write_if_due(self._committed_step, last_step=False)
         self.checkpointer.maybe_wait_for_saving()
 
 

@@ -92,9 +92,9 @@ def write_on_main(
         return write_if(is_main=manager.participating_rank() == 0)
 
     is_written = engine_of(manager).run_in_first_group(write_if_first)
-    # Nobody has written if the first group is dead and the lighthouse has not noticed that yet: the
-    # dead group then still has `participating_rank` 0. `manager.is_main` does not lag like that,
-    # since `run_in_first_group` passes it on to the first group that has survived.
+    # A dead group keeps `participating_rank` 0 until the lighthouse notices the death, so perhaps
+    # nobody has written. `manager.is_main` is up to date: `run_in_first_group` has just made the
+    # lowest-ranked survivor the main one.
     if not is_written and manager.is_main:
         write_if(is_main=True)
 

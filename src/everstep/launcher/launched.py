@@ -42,7 +42,8 @@ _STARTED_AT = time.time()
 def launched(settings: JobSettings, group: str) -> Launched:
     """Describe how this node runs the group. `group` is "" for a job without replica groups.
 
-    The command is an Advice, a text that may have gaps for options. `advice` builds such a text.
+    The result has the command that restarts the group. That command is an Advice: a tuple of text
+    pieces, between which options can be inserted later. `advice` concatenates texts into an Advice.
     """
     # The node's own command would start all of its groups again. If it has several, each needs a
     # command of its own.

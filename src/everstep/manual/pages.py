@@ -83,7 +83,7 @@ def _pages() -> dict[str, Path]:
 
 
 def _sections(page: str, path: Path) -> Iterator[Section]:
-    """Yield a Section for each heading. The first one, under the title, is the whole page."""
+    """Yield a Section for each heading. The first heading's Section is the whole page."""
     lines = path.read_text(encoding="utf-8").splitlines()
     headings: list[_Heading] = []
     for number, (line, is_code) in enumerate(_with_code_flags(lines)):

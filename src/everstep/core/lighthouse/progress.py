@@ -78,8 +78,8 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: OrderedSet[MemberId] = OrderedSet()
-        # The waiting members whose loop cannot run past the job's last step. A restarted group's
-        # loop can, if it is like `for step in range(n)` and so begins again at 0 (`may_overrun`).
+        # A restarted group whose loop is `for step in range(n)` counts from 0 again, so it may run
+        # past the job's last step (`may_overrun`). These are the waiting members without that risk.
         self._waiting_before_end: OrderedSet[MemberId] = OrderedSet()
         self._last_wait_began_at = 0.0
         # How long each member's last transfer of the state from other members took.

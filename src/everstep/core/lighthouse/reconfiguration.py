@@ -244,7 +244,7 @@ class Reconfigurer:
             and report.quorum_id is not None
             and self.note_adoption(report.quorum_id, out)
         ):
-            out += self._restate_round()
+            out += self._await_missing_answers()
         state.round.unanswered.discard(member)
         # After a network outage, the first member to answer must not get a Grant that evicts all
         # the others. So the round waits another heartbeat timeout for them.
@@ -277,9 +277,9 @@ class Reconfigurer:
 
     def restate_round(self, now: float) -> list[Effect]:
         """Extend the open round to a newer quorum, which has turned out to be the current one."""
-        return [*self._restate_round(), *self.try_grant(now)]
+        return [*self._await_missing_answers(), *self.try_grant(now)]
 
-    def _restate_round(self) -> list[Send]:
+    def _await_missing_answers(self) -> list[Send]:
         """Send the Notice to the current members that have not answered, and wait for them."""
         state = self._state
         assert state.round is not None
@@ -506,6 +506,7 @@ class Reconfigurer:
             else:
                 self._joiners.discard(member)
                 evicted.append(member)
+        # agents.py reads this table, and may have the evicted suspects' processes killed.
         self._state.left_out.update(
             (member, suspects[member]) for member in evicted if member in suspects
         )
