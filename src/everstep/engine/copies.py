@@ -126,9 +126,10 @@ class Copies:
     def _are_equal(self, what: str, digest: int) -> bool:
         """Return whether all ranks have the same `digest`, a checksum of weights."""
         with self.siblings.collectives() as group:
-            # `least` is an allreduce with MIN. Over the digest and its negation (`extremes`), it
-            # finds the lowest and the highest digest. With `is_patient` it has no timeout.
-            return are_equal(*group.on_cpu.least(what, extremes(digest), is_patient=True))
+            digest_and_negation = extremes(digest)
+            # `least` is an allreduce with MIN. With `is_patient` it has no timeout.
+            lowest, negated_highest = group.on_cpu.least(what, digest_and_negation, is_patient=True)
+            return are_equal(lowest, negated_highest)
 
     def _broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
         """Send the tensors as bytes, so that any dtype will do. All are on one device."""

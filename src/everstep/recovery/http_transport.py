@@ -113,7 +113,9 @@ class HttpTransport:
         # Otherwise they would stay open after this process has died.
         self._unguard = guard(self.list_fds)
         self._acceptor.start()
-        return f"http://{joined((place.host, self._listener.getsockname()[1]))}"
+        port = self._listener.getsockname()[1]
+        host_and_port = joined((place.host, port))
+        return f"http://{host_and_port}"
 
     def offer(self, snapshot: Snapshot, transfers: Sequence[Transfer]) -> None:
         # All transfers of one offer have the same key.
@@ -268,15 +270,15 @@ class _RequestHandler(BaseHTTPRequestHandler):
             return
         request = _CHUNKS_PATH.fullmatch(self.path)
         if request is None:
-            self._send_header_lines(HTTPStatus.BAD_REQUEST, 0)
+            self._send_header_lines(HTTPStatus.BAD_REQUEST, length=0)
             return
         snapshot = self._transport.offered(self._key)
         if snapshot is None or snapshot.id != request["id"]:
-            self._send_header_lines(HTTPStatus.GONE, 0)
+            self._send_header_lines(HTTPStatus.GONE, length=0)
             return
         chunks = range(int(request["first"]), int(request["end"]))
         if not chunks or chunks.stop > snapshot.chunk_count:
-            self._send_header_lines(HTTPStatus.BAD_REQUEST, 0)
+            self._send_header_lines(HTTPStatus.BAD_REQUEST, length=0)
         elif request["what"] == "digests":
             self._send_digests(snapshot, chunks)
         else:
@@ -285,7 +287,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
     def _send_manifest(self) -> None:
         snapshot = self._transport.offered(self._key, OFFER_S)
         if snapshot is None:
-            self._send_header_lines(HTTPStatus.NOT_FOUND, 0)
+            self._send_header_lines(HTTPStatus.NOT_FOUND, length=0)
             return
         body = bytes.fromhex(snapshot.id) + snapshot.manifest_bytes
         self._send_header_lines(HTTPStatus.OK, DIGEST_BYTES + len(body))

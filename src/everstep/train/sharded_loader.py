@@ -205,15 +205,22 @@ class ShardedLoader(Generic[Shard]):
         self._ended_shards = 0
         self._local_batches = 1 if self._path else 0
         if self._batches_per_step is not None and self._path:
-            # The groups that still have a shard deal the step's batches out among themselves.
-            busy_slots = [slot for slot, path in enumerate(paths) if path]
-            per_rank = self._batches_per_step // self._reading_ranks()
-            # Batches are dealt in turn, so the first groups get one more if there is a remainder.
-            number = busy_slots.index(self._slot)
-            self._local_batches = len(range(number, per_rank, len(busy_slots)))
+            self._local_batches = self._share_of(self._batches_per_step, paths)
         self._open_shards = {
             shard: it for shard, it in self._open_shards.items() if shard in self._path
         }
+
+    def _share_of(self, batches_per_step: int, paths: Sequence[Sequence[int]]) -> int:
+        """Return how many of the step's batches this rank takes. Its group must have a path.
+
+        The batches are dealt out in rounds, and a round is one batch for each reading rank of a
+        group. The groups that have a path get rounds in turn: of 5 rounds, two groups get 3 and 2.
+        """
+        busy_slots = [slot for slot, path in enumerate(paths) if path]
+        rounds = batches_per_step // self._reading_ranks()
+        first_own_round = busy_slots.index(self._slot)
+        own_rounds = range(first_own_round, rounds, len(busy_slots))
+        return len(own_rounds)
 
     def _drop_readers_after_resume(self) -> None:
         """Free all shards if the job has resumed from a checkpoint, whose readers are gone."""
@@ -386,6 +393,7 @@ class ShardedLoader(Generic[Shard]):
         self._plan_step()
         for _ in range(prefetched):
             self._draw()
+        # An open shard keeps its uncommitted batches, so a batch drawn again is the same object.
         if self._latest_batch[0] is not held_by_script[0]:
             # This group's path or share has changed, so the script's batches are not of that step.
             self._rewind()

@@ -446,7 +446,7 @@ class HangJudge:
         active = [
             rank for rank in others if rank.view.has_shown_life and not rank.view.is_monitoring_off
         ]
-        return [rank for rank in active if _is_blocked_by(waiter, rank, clock)]
+        return [rank for rank in active if _is_blocked_by(waiter, rank, clock.limit_s)]
 
     def _is_judged_by_own_limits(self, rank: _Rank) -> bool:
         """Return whether the rank is to be judged by its own limits (R5).
@@ -466,7 +466,7 @@ class HangJudge:
         rank.is_hung = True
         waiting: list[tuple[int, str]] = []
         for other in self._ranks.values():
-            if other is not rank and _is_blocked_by(other, rank, clock):
+            if other is not rank and _is_blocked_by(other, rank, clock.limit_s):
                 other.timeouts_restarted_at = now
                 names = [section.name for section in other.view.sections if section.waits]
                 waiting += [(other.number, name) for name in names]
@@ -476,8 +476,11 @@ class HangJudge:
         return Hung(rank.number, detail, clock, tuple(waiting), judged_by_limit_of)
 
 
-def _is_blocked_by(waiter: _Rank, blocker: _Rank, clock: Clock) -> bool:
-    """Return whether `waiter` waits, and `blocker` has not arrived at that wait yet (R5)."""
+def _is_blocked_by(waiter: _Rank, blocker: _Rank, expired_limit_s: float) -> bool:
+    """Return whether `waiter` waits, and `blocker` has not arrived at that wait yet (R5).
+
+    `expired_limit_s` is the limit whose expiry has prompted this check. It only sets a tolerance.
+    """
     since = waiter.view.waits_since
     if since is None or blocker.view.waits_since is not None:
         return False
@@ -485,5 +488,5 @@ def _is_blocked_by(waiter: _Rank, blocker: _Rank, clock: Clock) -> bool:
     # has passed if it finished a wait after the waiter began to wait. But ranks do not leave a wait
     # at exactly the same time: the waiter may be in this wait before the blocker has left the
     # previous one. So a wait that ended up to `slack_s` after `since` counts as the previous one.
-    slack_s = clock.limit_s / 2
+    slack_s = expired_limit_s / 2
     return blocker.view.wait_ended_at is None or blocker.view.wait_ended_at <= since + slack_s

@@ -96,22 +96,22 @@ class StallJudge:
         return self._limit_s if timeout_s is None else min(self._limit_s, timeout_s)
 
     def note(self, ranks: Mapping[str, LastStep], now: float) -> bool:
-        """Record the step counts of the ranks that have stepped. Return whether to call `judge`."""
+        """Record the last step of each rank that has made any. Return whether to call `judge`."""
         elapsed_s = 0.0 if self._polled_at is None else min(now - self._polled_at, POLL_GAP_MAX_S)
         self._polled_at = now
         # Each rank has its own time without a step. All ranks share one limit for that time.
         without_step_s = dict.fromkeys(ranks, 0.0)
-        for name, stepped in ranks.items():
+        for name, last_step in ranks.items():
             before = self._stepped.get(name)
-            if before == stepped:
+            if before == last_step:
                 without_step_s[name] = self._without_step_s[name] + elapsed_s
             elif before is not None:
-                self._learn(before, stepped)
-        has_stepped = self._stepped != ranks
+                self._learn(before, last_step)
+        has_stepped_since_poll = self._stepped != ranks
         self._stepped = dict(ranks)
         self._without_step_s = without_step_s
         # The limit is recomputed only after a step, so that it does not decay during a stall.
-        if has_stepped:
+        if has_stepped_since_poll:
             self._limit_s = self._learned_limit_s(now)
         # Telling whether ranks are busy takes several polls, so `judge` starts at half the limit.
         if max(without_step_s.values(), default=0.0) < self.limit_s / 2:
@@ -119,7 +119,7 @@ class StallJudge:
             self._all_idle_s = 0.0
             return False
         # A step ends the idle time here. A busy rank ends it in `judge`.
-        self._all_idle_s = 0.0 if has_stepped else self._all_idle_s + elapsed_s
+        self._all_idle_s = 0.0 if has_stepped_since_poll else self._all_idle_s + elapsed_s
         return True
 
     def _learn(self, before: LastStep, after: LastStep) -> None:

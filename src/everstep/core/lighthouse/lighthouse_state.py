@@ -361,7 +361,8 @@ class JobState:
         self.departed: dict[MemberId, bool] = {}
         # agents.py deals with these members, and then empties this dict.
         self.left_out: dict[MemberId, Cause] = {}
-        self.how_others_went_on = ""  # after the last Grant, for logs
+        # A phrase for logs about the last Grant: "others went on after 40 ms, 0 steps lost".
+        self.how_others_went_on = ""
         self.failures = 0
         # The cache of `known_members`. Its key is the ids of the current quorum and the proposals.
         self._cache_key: tuple[QuorumId | None, ...] = (None,)
@@ -385,7 +386,7 @@ class JobState:
         for member in self.known_members:
             self.expect_back(member, now + self.config.return_timeout_s)
         for name in self._loaded_record.forgotten or ():
-            self.note_missed(name, now, None)
+            self.note_missed(name, now, branch=None)
         self.has_lost_quorums = self.current is None and (
             self.are_holders_unknown or bool(self.missed)
         )

@@ -336,8 +336,9 @@ _RankResult = (
     | LookForDonor
     | StepAside
 )
-# These events happen on every rank of a group, and the followers report them to the leader.
+# A RankEvent happens on every rank of a group, and the followers report it to the leader.
 RankEvent = _RankResult | Ballot
+# A ReplicaEvent is what a machine gets from its own process.
 ReplicaEvent = LinkUp | LinkDown | _RankResult | Applied | VoteEnded | TrainAlone | Returned
 
 
@@ -357,7 +358,7 @@ class AttemptId(msgspec.Struct, frozen=True, array_like=True):
 
     step: int
     attempt: int
-    # How often the group had lost its state when it began the attempt.
+    # How many times the group has lost its state before this attempt.
     evictions: int
 
 

@@ -107,9 +107,11 @@ class RestartBudget:
         the cause was a signal, the network or a peer.
         """
         policy = self._policy
+        # Check the limit `no_progress_max`.
         given_up = self._check_progress(group, reached, raised)
         if given_up is not None:
             return given_up
+        # Check the limit `max_restarts`, whose count is reset if this start has made progress.
         if ran_s >= policy.progress_s or steps >= STEPS_OF_PROGRESS:
             self._forgiven_restarts = dict(self._restarts)
             self._quick_failures = 0
