@@ -78,7 +78,10 @@ class Vote(NamedTuple):
 
 
 def note_vote(vote: Vote) -> None:
-    """Tell a campaign how a step was decided. With Everstep's Manager, the probe calls this."""
+    """Tell a campaign how a step was decided.
+
+    A script without Everstep's Manager may call this. With a Manager, the probe does it instead.
+    """
     if _probe is not None:
         _probe.note_vote(vote)
 

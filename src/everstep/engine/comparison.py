@@ -189,16 +189,16 @@ class Comparison:
             self._first_step = step
         layout = self._parameters.layout(step)
         if layout.is_on_host:
-            # The second argument seeds the hash. `layout.digest` covers the parameters' names and
-            # shapes, so a member with other parameters, or at another step, gets another digest.
-            return Digest(layout.pieces(step % layout.parts), layout.digest + step).value()
+            # `layout.digest` covers the parameters' names and shapes. So the seed gives another
+            # digest to a member that has other parameters, or is at another step.
+            return Digest(layout.pieces(step % layout.parts), seed=layout.digest + step).value()
         return self._digest_on_device(step)
 
     def _digest_on_device(self, step: int) -> int:
         # An aborted step is made again with the same weights, and keeps its digest.
         if step not in self._pending_digests:
             layout = self._parameters.layout(step)
-            digest = Digest(layout.pieces(step % layout.parts), layout.digest + step)
+            digest = Digest(layout.pieces(step % layout.parts), seed=layout.digest + step)
             # Of the older digests, only the previous step's is still needed.
             self._pending_digests = {
                 at: earlier for at, earlier in self._pending_digests.items() if at == step - 1
@@ -248,8 +248,8 @@ class Comparison:
         self._pending_digests.clear()
         if not differing:
             if self._levelled_at is not None:
-                # The weights have stayed equal since they were levelled. So the earlier difference
-                # was a flipped bit, or the member whose hardware rounds differently has left.
+                # The weights have stayed equal since they were levelled. Either the member whose
+                # hardware rounds differently has left, or a flipped bit was mistaken for rounding.
                 self._levelled_at = None
                 self._first_step = step
             return Finding(Verdict.EQUAL)

@@ -74,8 +74,9 @@ class GroupTransport:
             pair: thread for pair, thread in self._serving.items() if thread.is_alive()
         }
         for transfer in transfers:
-            # `transfer.rank` is this member's own rank. Only the first donor serves the joiner.
-            if transfer.rank == transfer.donors[0].rank:
+            # These are ranks in the quorum, and `transfer.rank` is this member's own.
+            is_first_donor = transfer.rank == transfer.donors[0].rank
+            if is_first_donor:
                 pair = _Pair(self._place, transfer, DONOR)
                 arguments = pair, snapshot, transfer.joiner.name
                 thread = threading.Thread(

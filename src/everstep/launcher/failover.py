@@ -1,9 +1,9 @@
 """Finds the job's lighthouse for an agent, with failover or without.
 
 The lighthouse is the server that coordinates a job. Without failover, the command line says where
-it is (embedded.py). With failover, another agent (a node's `everstep run`) takes it over when its
-node is lost. Each agent then joins the job's *council*, which elects the agent that runs the
-lighthouse. Workers connect to their own agent's door, which leads to the current lighthouse.
+it is (embedded.py). With failover, each agent (a node's `everstep run`) joins the job's *council*.
+The council elects the agent that runs the lighthouse, and elects another if that agent's node is
+lost. Workers connect to their own agent's door, which leads to the current lighthouse.
 
 An *endpoint* is an address in `--rdzv-endpoint`. Agents look for the council there, and an agent
 that listens at an endpoint creates the council if there is none.
@@ -220,14 +220,14 @@ class Access:
             if self._settings.meeting.failover is Failover.ON:
                 log.info("no failover: at %s, %s", address, standing.reasons[address])
         else:
-            # Connect to the leader, if possible at the address that the user gave. An agent at an
-            # endpoint offers to be a voter, and a council's only voter is its leader. So with one
-            # voter, the agent that answers at the first endpoint is taken to be the leader.
+            # Connect to the leader, if possible at the address that the user gave.
             first_endpoint = endpoints[0]
             # `standing.reasons` has an entry for each address at which the job was not found.
             is_job_there = first_endpoint not in standing.reasons
-            has_one_voter = len(standing.voters) == 1
-            address = first_endpoint if is_job_there and has_one_voter else standing.leader.address
+            # A council's only voter is its leader. That voter is presumably the agent at the
+            # endpoint, since an agent at an endpoint always offers to be a voter.
+            is_leader_there = is_job_there and len(standing.voters) == 1
+            address = first_endpoint if is_leader_there else standing.leader.address
             self._council_address = address
         self.url = f"http://{address}"
 

@@ -32,8 +32,9 @@ DISK_BROKEN_ERRNOS = (errno.EIO, errno.EROFS)
 # If this machine's clock and the lighthouse's differ by more, the finding recommends a remedy. The
 # limit includes one second for rounding: the lighthouse's HTTP Date header has only whole seconds.
 CLOCK_SKEW_TOLERATED_S = 3.0
-# A larger skew is fatal, since it also affects certificate checks and file timestamps. It makes
-# `everstep doctor` fail, but an agent never excludes its node for it (health_verdict.py).
+# A skew above the following limit is fatal, since it also affects certificate checks and file
+# timestamps. `everstep doctor` then fails, but an agent does not exclude its node for a wrong clock
+# (health_verdict.py).
 CLOCK_SKEW_FATAL_S = 60.0
 CLOCK_REQUEST_TIMEOUT_S = 10.0
 

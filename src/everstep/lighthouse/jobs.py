@@ -201,8 +201,7 @@ class Jobs:
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
                 )
-            # A group is *missed* if the job waits for it, or if it may hold state outside the
-            # quorum. To drain such a group is to stop waiting for it.
+            # To drain a missed group, such as one that the job waits for, is to give it up.
             case "drain" if job.machine.is_missed(name, time.monotonic()):
                 job.receive(DrainGroup(name))
                 answer = f"group {name} is given up: the job does not wait for it any more"
@@ -330,8 +329,8 @@ class Jobs:
 
     def _publish(self, job_id: str, append: Callable[[JobEvent], None], event: JobEvent) -> None:
         append(event)
-        # A group that is busy outside the quorum may never hear of the end. Its agent must end it.
         if event.kind is EventKind.JOB_ENDED:
+            # A group that is busy outside the quorum may never notice, so its agent must end it.
             grace_s = self._jobs[job_id].machine.drain_grace_s()
             self.orders(job_id).job_ended(lambda: self._status_of(job_id), grace_s)
 

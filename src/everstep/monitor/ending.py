@@ -152,8 +152,7 @@ def _blame(hung: Hung, stacks: Mapping[int, str]) -> _Blame:
     The report then names rank 1, but the signals still go to rank 0.
     """
     # The stacks are not needed if another rank is already known to wait for the hung rank.
-    # `waiting` lists the ranks that have shown this by opening a section that is marked as a wait.
-    # `judged_by_limit_of` is a waiting rank whose limit was applied to the hung rank.
+    # `hung.waiting` lists such ranks, and `hung.judged_by_limit_of` is such a rank too.
     is_known_to_be_waited_for = bool(hung.waiting) or hung.judged_by_limit_of is not None
     if is_known_to_be_waited_for:
         return _Blame(hung.rank, hung.waiting)

@@ -66,7 +66,7 @@ class ChunkPlan:
     def __init__(
         self, wanted: int | Sequence[int], donor_count: int, held: Iterable[int] = ()
     ) -> None:
-        """`wanted` lists the chunks in the order of fetching, or is a count to fetch them all.
+        """`wanted` lists the chunks in the order of fetching, or is a number n for `range(n)`.
 
         `held` lists the wanted chunks that the joiner seems to have already.
         """

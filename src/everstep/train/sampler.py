@@ -420,8 +420,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def contribution(self) -> Contribution:
         """Return what this rank has drawn for the step at hand, which the other members are told.
 
-        The engine calls this when it reduces gradients. `weight` is the number of batches in this
-        rank's gradients. With 0 they do not count.
+        The engine calls this when it reduces gradients. `draws` says how many of this rank's blocks
+        commit with the step. `weight` says how much its gradients count in the average: once for
+        each batch that `steps()` has handed out, or once in all with `batches()`. With a weight of
+        0 they do not count.
         """
         self._reduced_blocks = len(self._used)
         if not self._used:
@@ -495,18 +497,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         `contributions` has one rank of each group. A group's other ranks have drawn the same
         number of batches, which the group has checked before it voted.
         """
-        share, shares = self._share
-        common = contributions.common(shares)
+        share = self._share
+        common = contributions.common(share.total)
         if common is not None:
             return range(common.draws * common.slots)
-        # A group's ranks have consecutive slots. Each `drawn` comes from the rank that has the same
-        # `share` in its group as this rank, so that group's first slot is `drawn.slot - share`.
         return [
-            self._block_number(draw, drawn.slot - share + offset, drawn.slots)
+            self._block_number(draw, slot, drawn.slots)
             for drawn in contributions.values()
             if drawn.slots
             for draw in range(drawn.draws)
-            for offset in range(shares)
+            for slot in _slots_of_group(drawn, share)
         ]
 
     # ---- the number of steps
@@ -538,14 +538,14 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _missing_blocks(self, contributions: Contributions) -> int:
         """Count the blocks of this step whose slots nobody has filled."""
-        share, shares = self._share
-        if contributions.common(shares) is not None:
+        share = self._share
+        if contributions.common(share.total) is not None:
             return 0
         drawing = [drawn for drawn in contributions.values() if drawn.slots]
         if not drawing:
             return 0
         slots = drawing[0].slots
-        filled = {drawn.slot - share + offset for drawn in drawing for offset in range(shares)}
+        filled = {slot for drawn in drawing for slot in _slots_of_group(drawn, share)}
         blocks = self._blocks_per_step(slots)
         unfilled = (slot for slot in range(slots) if slot not in filled)
         return sum(_blocks_for_slot(slot, slots, blocks) for slot in unfilled)
@@ -575,7 +575,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """
         if self._global_batch_size is None:
             return self._stream.first_uncommitted
-        return self._stream.cursor - len(self._stream.holes) + self._owed_samples
+        # The *holes* are the positions before the cursor that are not committed.
+        committed_samples = self._stream.cursor - len(self._stream.holes)
+        return committed_samples + self._owed_samples
 
     @property
     def _extra_blocks(self) -> int:
@@ -623,7 +625,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return True
 
     def _warn_of_validation_loop(self) -> None:
-        """Warn once, if the script has several samplers or loaders. A single one is for training."""
+        """Warn once that this sampler seems to be used for validation."""
+        # If the script has no other sampler or loader, this sampler is the one for training.
         if self._engine.samples.are_several and not self._has_warned_of_validation:
             self._has_warned_of_validation = True
             self._engine.advice.validates_with_sampler()
@@ -701,10 +704,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         slot = groups.index(me) * shares + share
         slots = len(groups) * shares
         have_slots_changed = (slot, slots) != (self._slot, self._slots)
-        # If a GradScaler skips a step, `step_decided` is not called. The step's reduced blocks then
-        # stay in `_used`, to commit with the next step.
+        # When the slots change, blocks that are reduced but not committed are drawn again. Such
+        # blocks stay in `_used` if a GradScaler skips a step, since `step_decided` is not called.
+        # They would commit with the next step, but a member that has just joined has none.
         if self._reduced_blocks and have_slots_changed:
-            # A member that has just joined has no such blocks. So drop ours, to be drawn again.
             self._used.clear()
             self._reduced_blocks = 0
         self._slot = slot
@@ -740,6 +743,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             }
             self._orders[epoch] = torch.randperm(self._length, generator=generator, device="cpu")
         return int(self._orders[epoch][offset])
+
+
+def _slots_of_group(drawn: Contribution, share: _Share) -> range:
+    """Return the slots of all ranks in the group that `drawn` comes from.
+
+    `share` is this rank's, and the rank that has sent `drawn` has the same share in its own group.
+    A group's slots are consecutive: if share 1 of 4 has slot 9, the group has the slots 8 to 11.
+    """
+    first_slot = drawn.slot - share.number
+    return range(first_slot, first_slot + share.total)
 
 
 def _blocks_for_slot(slot: int, slots: int, step_blocks: int) -> int:
