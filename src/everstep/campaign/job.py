@@ -177,7 +177,7 @@ class Job:
                     text = stream.read()
                 # An unfinished last line is read again the next time.
                 self._read_offsets[file] = offset + text.rfind(b"\n") + 1
-                steps += [it for it in parse(text) if isinstance(it, Step) and it.counts]
+                steps += _contributed_steps(text)
         for step in sorted(steps, key=lambda it: it.at):
             self._last_step_of[step.node, step.local_rank] = step
             # Every worker reports each step. To count it once, recognize it by `after`, the digest
@@ -212,3 +212,8 @@ class Job:
                 what = f"the launcher of {node} ended with code {code}"
                 self.record(Trouble(time.monotonic(), what))
             self.start(node)
+
+
+def _contributed_steps(text: bytes) -> list[Step]:
+    """Return the steps in a worker's records to which that worker has contributed."""
+    return [record for record in parse(text) if isinstance(record, Step) and record.counts]

@@ -366,6 +366,7 @@ class FollowerPresence(RankPresence):
             raise GroupFailed(
                 f"the leader (rank 0) of this replica group was not found: {error}"
             ) from error
+        # `_locate_leader` has read the store's address and key along with the leader's.
         self._connect_siblings(*self._siblings_store_access)
         # Wait for the first *view*: the leader's state, which it sends out on every change.
         if not self._wait_until(lambda: self.follower.has_view, 2 * timeout_s):

@@ -249,7 +249,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._manager is not None
         assert self._module is not None
         # Synchronise the module's buffers between the groups, as DDP does before a forward pass.
-        # As under DDP, if this batch runs within `no_sync()`, the next batch does not synchronise.
+        # DDP skips that after a batch that only accumulates, so `no_sync()` must mark such a batch.
         with self._no_sync_if_accumulating():
             reducer_of(self._module).before_wrapper_is_called()
         # The lighthouse displays `last_step` as the step at which the job will end. 0 means that

@@ -155,9 +155,10 @@ class EverstepRendezvousHandler(RendezvousHandler):
         try:
             store = AgentStore(self._client, info)
         except DistError:
-            if self._client.wait_changed(
+            is_round_over = self._client.wait_changed(
                 lambda client: not client.is_in(info), ROUND_OVER_NOTICE_TIMEOUT_S
-            ):
+            )
+            if is_round_over:
                 # The store's host has died since the round began, so wait for the next round.
                 return self.next_rendezvous()
             raise

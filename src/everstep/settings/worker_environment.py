@@ -55,7 +55,7 @@ def agent_folder() -> str:
 
 
 def show_once_steps_file() -> str:
-    """Return the path of this worker's steps file if a traceback is to be shown once, or else "".
+    """Return the path of this worker's steps file if EVERSTEP_SHOW_ONCE is 1, or else "".
 
     Before their first step, all workers tend to fail with the same exception. EVERSTEP_SHOW_ONCE=1
     asks that only one of them prints it (monitor/agent_notes.py). The steps file tells whether this

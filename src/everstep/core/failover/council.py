@@ -339,9 +339,9 @@ class Council:
             # We are A: we have polled our endpoint, and the sender listens at its own.
             return True
         has_been_in_job = bool(self._config.remembered)
-        # A new node accepts the sender, since its endpoint may be any living node of the job.
-        # If this node has been in the job, the job knows our endpoints. The sender knows none of
-        # them, so it runs another job.
+        # If this node is new, it accepts the sender: a new node may name any of the job's living
+        # nodes as its endpoint. If this node has been in the job, the job knows our endpoints. The
+        # sender knows none of them, so it runs another job.
         return not has_been_in_job
 
     def _gives_way_to(self, council: str, view: View) -> bool:
@@ -431,7 +431,8 @@ class Council:
         if now < self.leader_known_at + FORCE_AFTER_S + after_s:
             return False
         others = [voter.id for voter in self.voters if voter != self.me]
-        if not all(voter in self._is_dead for voter in others):
+        has_every_address_answered = all(voter in self._is_dead for voter in others)
+        if not has_every_address_answered:
             return False
         dead_count = sum(self._is_dead[voter] for voter in others)
         return 2 * dead_count >= len(self.voters)

@@ -234,7 +234,7 @@ class Replica(ReplicaState):
             return []
         out: list[Effect] = [] if self.holds_state else self._give_up_place()
         if self.wants_to_leave and self.lineage is None:
-            return out + self._leave("drained while it was away")
+            return out + self._leave("drained while it held no state")
         out += self._send(self.hello())
         if self.wants_to_leave:
             out += self._send(Drain())
@@ -342,8 +342,8 @@ class Replica(ReplicaState):
                 f"grant {grant.quorum_id} leaves out its receiver {self.member}"
             )
         action_name = self._apply_action(grant)
-        # A member is *relieved* once all members that started before it have finished the job. It
-        # then votes on no further step (see `_ends_with_job`).
+        # A member is *relieved* once all members that started before it have finished the job.
+        # A further step would go past the job's end, so it votes on none (`_ends_with_job`).
         self.is_relieved = self.is_relieved or self.member in grant.relieved
         self._proposals.clear()
         self.is_frozen = False
@@ -363,7 +363,8 @@ class Replica(ReplicaState):
 
         A failure can strike when the vote has ended on some members only. A member on which it has
         not ended is then one step or one attempt behind the Grant, and catches up by a *late*
-        commit or abort. That is all it has to do, since the Grant's action is then always GO_ON.
+        commit or abort. If any member is behind, the Grant's own action is GO_ON, so no second
+        commit or abort follows.
         """
         action_name = grant.action.name.lower()
         if self.step < grant.step:
@@ -421,6 +422,7 @@ class Replica(ReplicaState):
             self._has_older_state = False
             self.attempt = 0
         self.may_have_voted_without_state = False
+        # Despite its name, this transition is also made by a joiner that has no state yet.
         self._change_phase(Transition.STATE_TAKEN)
         self._enter(next_quorum)
         fields = {"quorum": str(next_quorum.id), "members": len(next_quorum.members)}
@@ -718,8 +720,8 @@ class Replica(ReplicaState):
 
         The member puts a proposal off, by voting for the current quorum, in two cases:
 
-        - The proposal keeps only partial members, so nobody would hold the state. The proposal waits
-          until one of them has become whole (P4).
+        - The proposal keeps only partial members, so nobody would hold the state. The proposal
+          waits until one of them has become whole (P4).
         - The proposal has joiners, and the script is in the middle of an iteration, such as between
           the two optimizers of a GAN. A joiner's script starts at the top of its loop, so the
           proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
@@ -795,6 +797,7 @@ class Replica(ReplicaState):
         # This group's weights are the wrong ones.
         sever = self._leave_quorum()
         self._drop_state()
+        # This member will report no state, but the others may commit the step with its vote.
         self.may_have_voted_without_state = True
         self.waiting_for = "an invitation to recover the state of the other groups"
         return [*sever, *out]
@@ -807,7 +810,8 @@ class Replica(ReplicaState):
         if not event.are_equal:
             self.deferred_vote = event
             return []
-        is_overruled = self.is_partial and event.is_ok and bool(self.objection)
+        objection = self.objection
+        is_overruled = self.is_partial and event.is_ok and bool(objection)
         if event.is_ok:
             self._commit()
         else:
@@ -816,8 +820,7 @@ class Replica(ReplicaState):
             self._note_standings(event)
         out = self._adopt_if_agreed(event)
         if is_overruled:
-            # A commit does not clear `objection`.
-            why = f"its script objected to a step that the others committed ({self.objection})"
+            why = f"its script objected to a step that the others committed ({objection})"
             out += self._step_aside(Setback.OBJECTED, why, now)
         return out
 
@@ -849,6 +852,7 @@ class Replica(ReplicaState):
             fields = {"quorum": name, "steps": steps}
             out.append(JoinedWithinIteration("joined within an iteration", fields, steps=steps))
         assert self.quorum is not None
+        # Both values depend on the old quorum. They are stored after `_enter`, which resets them.
         partial = self._expected_partial_members(proposal)
         lets_in = not all(map(self.quorum.is_member, proposal.member_ids))
         self._enter(proposal)
