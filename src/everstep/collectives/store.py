@@ -346,13 +346,13 @@ def connect_store(
         if is_aborted():
             raise StepInterrupted("aborted while connecting to the store")
 
-    # The badge is what this side presents in the handshake. `complete` waits until the handshake
-    # is done, and calls `check` every few milliseconds meanwhile.
+    # The badge is what this side presents in the handshake.
     badge = Badge(secret=token, purpose=PURPOSE, about=keys.encode())
     try:
-        return StoreClient(
-            complete(Call(address, badge), time.monotonic() + CONNECT_TIMEOUT_S, check), token
-        )
+        call = Call(address, badge)
+        # `complete` waits for the handshake, and calls `check` every few milliseconds meanwhile.
+        sock = complete(call, time.monotonic() + CONNECT_TIMEOUT_S, check)
+        return StoreClient(sock, token)
     except socket.gaierror as error:
         raise PeerLost(f"the store's host {address[0]} is unknown: {error.strerror}") from None
     except TimeoutError:

@@ -76,8 +76,8 @@ _INVALID_SUM = "the step header's sum holds numbers that no member writes"
 class Contributions(Mapping[MemberId, Contribution]):
     """Maps each member to its Contribution to a step, in rank order.
 
-    `len()` and iteration do not decode the matrix. Any method that does raises RemoteProtocolError
-    if the matrix holds a number that no member could have written.
+    `len()` and iteration do not decode the matrix. Decoding raises RemoteProtocolError if the
+    matrix holds a number that no member could have written.
     """
 
     def __init__(
@@ -152,7 +152,7 @@ class Contributions(Mapping[MemberId, Contribution]):
         # Each group must have `drawing_ranks` slots.
         if first.slots != drawing_ranks * len(self):
             return None
-        # Each slot must fit into its lowest limb, the only one that is set below.
+        # `expected` gets only the lowest limb of each slot, so every slot must fit into one limb.
         if first.slots > _LIMB_MASK:
             return None
         # Repeat the first row for every member. The slot rises by `drawing_ranks` with each row.
@@ -268,7 +268,7 @@ class StepHeader:
     def digest(self, made_by: bytes) -> bytes:
         """Return a digest of all rows and of `made_by`, which the caller supplies.
 
-        `made_by` stands for how the step's results came about (see `made_by` in journal.py).
+        `made_by` says which quorums have reduced the step's results (see journal.py).
         """
         return xxhash.xxh3_128_digest(self._digest + made_by)
 

@@ -470,8 +470,8 @@ class Agent:
     def _move(self, old: str, new: str) -> None:
         """Move this node from replica group `old` to `new`, if it waits for a round of `old`."""
         if new in self._rendezvous:
-            # This node has joined `new` in the meantime, and cannot be in it twice. So it joins
-            # `old` again, on a new link.
+            # The move is off, because this node runs group `new` already. The code below then only
+            # gives `old` a fresh link, and asks for its next round.
             new = old
         actions = self._machine.move(old, new)
         if not actions:
@@ -538,7 +538,7 @@ class Agent:
             case WorkloadAction.ExcludeThisNode:
                 for rendezvous in self._rendezvous.values():
                     rendezvous.report(ExcludeNode(why))
-                # Warn once, with the loop's last rendezvous. All of them give the same message.
+                # Every rendezvous gives the same message, so one warning is enough.
                 log.warning("%s", rendezvous.exclusion_message(why))
                 self._queue.put(DrainRequested(why))
             case WorkloadAction.ShutdownWorkload:
@@ -567,7 +567,10 @@ class Agent:
         return len(self._non_notice_signals) > 1
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
-        """Drain this node at the first signal. Kill its workers at the second that is no notice."""
+        """Drain this node at the first signal, and kill its workers at the second signal.
+
+        A notice begins the drain too, but does not count towards the kill.
+        """
         is_first = not self._was_signalled
         self._was_signalled = True
         if number == signal.SIGHUP and not is_first:
@@ -637,6 +640,7 @@ class Agent:
                 remaining[why] = others
         self._ended_groups_by_reason = remaining
         revived = self._make_rendezvous(group)
+        # Other threads iterate over this dict, so it is replaced rather than changed.
         self._rendezvous = {**self._rendezvous, group: revived}
         revived.start()
 

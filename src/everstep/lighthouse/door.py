@@ -125,17 +125,18 @@ class Door:
         await asyncio.wait({connection.head_received}, timeout=KEEPALIVE_TIMEOUT_S)
         if not connection.head_received.done() or connection.transport.is_closing():
             return
-        if connection.head.startswith(letters.REQUEST[:_HEAD_BYTES]):
+        if connection.begins_like(letters.REQUEST):
             connection.pass_to(self._election_protocol())
             return
-        is_link = connection.head.startswith(b"GET /link ")
-        is_force_lead = connection.head.startswith(f"POST {FORCE_LEAD_PATH}".encode()[:_HEAD_BYTES])
-        if not is_force_lead:
-            timeout_s = LINK_WAIT_S if is_link else REQUEST_WAIT_S
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._pass_to_lighthouse(connection), timeout_s)
-        # This agent answers `force-lead` itself, and any HTTP request that reached no lighthouse.
-        # A link that reached none is closed when this task ends (see `_start_routing`).
+        if connection.begins_like(f"POST {FORCE_LEAD_PATH}".encode()):
+            connection.pass_to(self._agent_http_protocol())
+            return
+        is_link = connection.begins_like(b"GET /link ")
+        timeout_s = LINK_WAIT_S if is_link else REQUEST_WAIT_S
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._pass_to_lighthouse(connection), timeout_s)
+        # This agent answers an HTTP request that has reached no lighthouse. A link that has reached
+        # none is closed when this task ends (see `_start_routing`).
         if not connection.is_passed and not is_link:
             connection.pass_to(self._agent_http_protocol())
 
@@ -215,6 +216,13 @@ class _NewConnection(asyncio.Protocol):
     def connection_lost(self, _: Exception | None) -> None:
         if not self.head_received.done():
             self.head_received.set_result(None)
+
+    def begins_like(self, request: bytes) -> bool:
+        """Return whether `head` begins like `request`.
+
+        Only _HEAD_BYTES are compared, because the rest may still be on its way.
+        """
+        return self.head.startswith(request[:_HEAD_BYTES])
 
     def pass_to(self, protocol: asyncio.Protocol) -> None:
         """Hand the connection to another protocol, and replay to it the bytes read so far."""

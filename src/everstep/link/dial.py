@@ -193,6 +193,7 @@ async def _shake_hands(
     verdict = auth.decode_from_server(await _receive_binary(websocket))
     if isinstance(verdict, auth.Challenge):
         raise RemoteProtocolError("a second Challenge")
+    # This raises LighthouseRefused if the verdict is a refusal, or if its MAC is wrong.
     auth.check_verdict(verdict, challenge, answer, credentials)
     assert isinstance(verdict, auth.Accepted), "a refusal has raised"
     return verdict

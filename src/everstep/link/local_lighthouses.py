@@ -181,7 +181,10 @@ def write_file(path: Path, content: bytes) -> None:
 
 
 def newest_files(pattern: str) -> list[Path]:
-    """Return the folder's files that match, the newest first. Raises as `_folder` does."""
+    """Return the folder's files that match, the newest first.
+
+    Raises ConfigError if the folder is unusable.
+    """
     return sorted(_folder().glob(pattern), key=_modified_at, reverse=True)
 
 

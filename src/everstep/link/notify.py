@@ -35,9 +35,10 @@ SEND_TIMEOUT_S = 20.0
 RETRY_PAUSES_S = (2.0, 30.0, 300.0)
 # While this many notifications wait to be sent, further ones are dropped.
 QUEUED_MAX = 20
-# Slack cuts longer messages, and Discord refuses them beyond 2000 characters. DISCORD_CHARS_MAX
-# leaves room for the title, which has only a short fixed text and numbers.
+# A body is shortened to this length, because Slack cuts long messages.
 BODY_CHARS_MAX = 3500
+# Discord refuses a message of more than 2000 characters. This limit for the body leaves room for
+# the title, which has only a short fixed text and numbers.
 DISCORD_CHARS_MAX = 1700
 TEAMS_HOSTS = (".logic.azure.com", ".powerplatform.com", ".webhook.office.com")
 DISCORD_HOSTS = ("discord.com", "discordapp.com")
@@ -205,8 +206,8 @@ def _post(url: str, content: dict[str, Any]) -> None:
     request = urllib.request.Request(
         parts._replace(netloc=address).geturl(), json.dumps(content).encode(), headers
     )
-    # Nodes often reach the internet through the proxy that `https_proxy` names. None makes urllib
-    # use the proxies of the environment, and {} makes it use no proxy.
+    # Nodes often reach the internet through the proxy that `https_proxy` names.
+    # `ProxyHandler(None)` uses the proxies of the environment, and `ProxyHandler({})` uses none.
     proxies = urllib.request.ProxyHandler({} if is_loopback(parts.hostname or "") else None)
     try:
         urllib.request.build_opener(proxies, _NoRedirects).open(

@@ -108,8 +108,8 @@ class WorkerBook:
         self._late_agents: BoundedSet[int] = BoundedSet(KEPT_MAX)
         # The groups that a Grant has left out at some time during the present run.
         self.left_out: BoundedSet[str] = BoundedSet(KEPT_MAX)
-        # The job finished without these groups. A value starts as "". For a group without an agent
-        # it becomes the nonce (the id) of the first process that connects.
+        # The keys are the groups that the job finished without. Each value is the nonce (the id) of
+        # the group's first process to connect without an agent, or "" while there is none.
         self._absent_at_finish: dict[str, str] = {}
         self._late_restart_deadline = 0.0
 
@@ -155,29 +155,34 @@ class WorkerBook:
         process finds no quorum, and would train the whole job again. It must be refused, whereas a
         process of a new run must not. The process is taken for a late restart in these cases:
 
-        - Its agent was connected when the job finished, and its group did not finish.
-        - Its group was missing at the end, and its agent connected before the finished run was
-          over.
         - Its group was missing at the end, and it has no agent. Nothing then shows its run, so the
           group's first process to connect is refused, and later ones are not.
+        - Its group was missing at the end, and its agent connected before the finished run was
+          over. The group may have come back on another node.
+        - Its agent was connected when the job finished, and its group did not finish.
 
-        The last two cases hold for LATE_RESTART_S. A group that has finished may always connect
+        The first two cases hold for LATE_RESTART_S. A group that has finished may always connect
         again. Its script may have a second training, or may have crashed while saving the model.
         """
+        is_missing = group in self._absent_at_finish and now < self._late_restart_deadline
         # A process without an agent has the worker name "".
         has_agent = any(workers)
         if not has_agent:
-            if self._absent_at_finish.get(group) == "":
-                # The nonce is kept, since the process asks again if its link broke before the
-                # answer.
-                self._absent_at_finish[group] = nonce
-            return self._absent_at_finish.get(group) == nonce and now < self._late_restart_deadline
+            self._note_if_first_process(group, nonce)
+            return is_missing and self._absent_at_finish[group] == nonce
         agents = [self.agent_of.get(worker) for worker in workers]
-        is_of_that_run = any(agent in self._agents_at_finish for agent in agents)
-        is_missing = group in self._absent_at_finish and now < self._late_restart_deadline
-        # A missing group may come back on another node, whose agent connected only after the end.
-        is_its_new_node = is_missing and any(agent in self._late_agents for agent in agents)
-        return is_its_new_node or (is_of_that_run and group not in self._finishers)
+        if is_missing and any(agent in self._late_agents for agent in agents):
+            return True
+        was_agent_connected = any(agent in self._agents_at_finish for agent in agents)
+        return was_agent_connected and group not in self._finishers
+
+    def _note_if_first_process(self, group: str, nonce: str) -> None:
+        """Keep the nonce if this is the first process of a missing group to connect.
+
+        The process asks again if its link breaks before the answer, and must get the same answer.
+        """
+        if self._absent_at_finish.get(group) == "":
+            self._absent_at_finish[group] = nonce
 
     def ended(self, worker: str, detail: str) -> bool:
         """Note that the worker has ended. Returns False if that was known."""
@@ -463,7 +468,10 @@ class Agents:
         """
         state = self._state
         condemned = self._book.to_fence(workers, state.history)
-        return self._fence(condemned) if condemned and (state.ended or state.has_holder()) else []
+        if not condemned:
+            return []
+        job_needs_their_state = not state.ended and not state.has_holder()
+        return [] if job_needs_their_state else self._fence(condemned)
 
     def _fence(self, workers: Iterable[str]) -> list[Effect]:
         out: list[Effect] = []
@@ -500,9 +508,9 @@ class Agents:
         """Return whether an agent would have reported the member's workers, if their node lived."""
         if self._roster.of(member) is not None:
             return True
-        # The member has not said Hello to this lighthouse, so it may have been restarted under new
-        # worker names. Its agent is expected only after a failover, because a dead node is the
-        # likeliest cause of a failover.
+        # The member has not said Hello to this lighthouse. A living agent may have restarted its
+        # workers under new names, so a missing report proves nothing. After a failover the node
+        # counts as dead all the same, because a dead node is the likeliest cause of a failover.
         return member in self._book.agent_not_heard_from
 
     def _report_node_lost(self, group: str) -> None:
@@ -530,15 +538,19 @@ class Agents:
             m.replica_id == failed.group and current.is_member(m) for m in away
         )
 
+    def _is_outcome_known(self) -> bool:
+        """Return whether it is clear by now what the other groups do: go on, or wait."""
+        round_ = self._state.round
+        if round_ is None:
+            return not any(map(self._is_awaited, self._pending_failures))
+        # With a `why_undecided`, the others wait. Without it, the round still collects answers.
+        return bool(round_.why_undecided)
+
     def announce_failures(self) -> list[Effect]:
         """Tell every agent of each failure, once it is known whether the others go on or wait."""
-        # While a round collects its answers, it is too early to say. Once it has a `why_undecided`,
-        # it is known that the others wait.
+        if not self._pending_failures or not self._is_outcome_known():
+            return []
         round_ = self._state.round
-        if not self._pending_failures or (round_ is not None and not round_.why_undecided):
-            return []
-        if round_ is None and any(map(self._is_awaited, self._pending_failures)):
-            return []
         out: list[Effect] = []
         has_begun = any(map(_has_stepped, self._roster.peers()))
         connected = {

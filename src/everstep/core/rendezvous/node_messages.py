@@ -90,11 +90,11 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     any_group: bool = False
     # This many failures within an hour exclude the node's machine. 0 sets no limit.
     failures_max: int = 0
-    # Suppose that two Slurm jobs start nodes for one training. Each numbers its nodes from 0, so
-    # two nodes pick group 0, and group 1 stays empty. With `any_group`, a node whose group is full
-    # may therefore also go to an empty group whose number is below `groups_to_choose_from`.
+    # With `any_group`, a node whose group is full may also go to an empty group whose number is
+    # below this limit. That helps when two Slurm jobs start nodes for one training: each numbers
+    # its nodes from 0, so two nodes pick group 0, and none picks group 1.
     groups_to_choose_from: int = 0
-    # How `everstep run` has started the group. Other agents leave this None.
+    # How `everstep run` has started the group. Custom agents leave this None.
     launched: Launched | None = None
 
     @property
@@ -405,7 +405,7 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
     # An agent with several groups gets one copy of the incident on each group's link. This serial
     # number tells such a copy from a new incident with the same text.
     number: int = 0
-    # Other groups hold trained state, so the job goes on whatever becomes of the failed one.
+    # Other groups hold trained state, so the job can go on without the failed group.
     others_train: bool = False
 
 
