@@ -332,16 +332,19 @@ def make_default_group(group: torch.distributed.ProcessGroup) -> Callable[[], No
     """Make a registered group torch's default group. Return a function that undoes this."""
     world = torch.distributed.distributed_c10d._world
     before = world.default_pg
-    # `destroy_process_group`, `get_backend` and the profiler look the default group up in these.
-    tables: list[Any] = [world.pg_map, world.pg_names, world.pg_backend_config]
     backend = "everstep"
-    entries = [(backend, _c10d.HashStore()), group.group_name, backend]
-    for table, entry in zip(tables, entries, strict=True):
+    # `destroy_process_group`, `get_backend` and the profiler look the default group up in these.
+    tables_and_entries: list[tuple[Any, object]] = [
+        (world.pg_map, (backend, _c10d.HashStore())),
+        (world.pg_names, group.group_name),
+        (world.pg_backend_config, backend),
+    ]
+    for table, entry in tables_and_entries:
         table[group] = entry
     world.default_pg = group
 
     def undo() -> None:
-        for table in tables:
+        for table, _ in tables_and_entries:
             table.pop(group, None)
         if world.default_pg is group:
             world.default_pg = before

@@ -167,8 +167,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     # The Manager's `drain_grace_s`. From it the lighthouse derives how long the group waits when it
     # is asked to leave, for example for another group to take over its state.
     drain_grace_s: Seconds = 0.0
-    # For each rank, the address at which a group that has not joined yet can read its state while
-    # it trains (see AskDonor). This is empty if the member does not offer that.
+    # For each rank, the address at which it serves its state while it trains. A group reads from
+    # there before it joins (see AskDonor). This is empty if the member does not offer that.
     lends_at: tuple[str, ...] = ()
 
 

@@ -436,7 +436,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             # This is called for its side effect: if the last step has aborted, it undoes the
             # `scheduler.step()` that followed.
             state()
-            self._original_save_checkpoint(self._trainer.model, None)
+            hyperparameter_trial = None
+            self._original_save_checkpoint(self._trainer.model, hyperparameter_trial)
 
 
 def _newest_checkpoint(folder: str) -> str | None:

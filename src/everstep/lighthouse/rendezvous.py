@@ -91,6 +91,7 @@ class RendezvousServer:
         self._worker_reports: dict[int, WorkersRunning] = {}
         # The requests for logs that are not answered yet, by link and number of the request.
         self._pending_logs: dict[tuple[int, int], asyncio.Future[str]] = {}
+        # This numbers the requests for logs.
         self._numbers = itertools.count()
 
     def attach(self, links: LinkServer) -> None:
@@ -194,6 +195,7 @@ class RendezvousServer:
     # ---- links
 
     def admit(self, job_id: str) -> Refused | None:
+        """Return None to accept a new link to this job, or else the refusal to send on it."""
         return self._jobs.admit(job_id)
 
     def opened(self, link: int, job_id: str) -> None:
@@ -291,6 +293,7 @@ class RendezvousServer:
             return f"the lighthouse serves {GROUPS_MAX} rendezvous, its limit"
         config = RendezvousConfig(
             group=group,
+            # With this random id, a rendezvous recognises the rounds from before its restart.
             life=secrets.token_hex(4),
             heartbeat_interval_s=self._settings.node_timeout_s / 4,
             heartbeat_timeout_s=self._settings.node_timeout_s,

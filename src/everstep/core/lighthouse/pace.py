@@ -113,6 +113,7 @@ class Pace:
             self._sample(groups, now)
 
     def _note_step(self, beat: Heartbeat, now: float) -> None:
+        # Only a faulty member reports a negative step. Such a step counts as no step.
         if self._first_step <= _NO_STEP:
             self._first_step = beat.step
         is_still_at_start = self._step == self._first_step
@@ -152,7 +153,7 @@ class Pace:
                 self._point_interval_s *= 2
 
     def _note_saves(self, beat: Heartbeat, now: float) -> None:
-        """Keep the newest checkpoint and the newest failure. Their writers may differ."""
+        """Keep the newest checkpoint and the newest failed save, whichever members report them."""
         # An age of 0 means that the member knows of no checkpoint.
         if beat.saved_s_ago:
             saved_at = now - beat.saved_s_ago

@@ -49,7 +49,7 @@ def of_group(
     steps = "its first steps" if member["steps"] < STEPS_ENOUGH else "a step"
     if member["activity_s"] < FIRST_STEPS_S:
         return {"why": f"it is in {steps}", "next": "it joins the others when that is done"}
-    where = _place_clause(member, ", ")
+    where = _place_clause(member, separator=", ")
     return {
         "why": f"it hangs in {steps}{where}, for {member['activity_s']:.0f} s so far",
         **as_entries(
@@ -70,7 +70,7 @@ def who_holds_up(job: Job) -> str:
         return ""
     culprit = not_waiting[0]
     name = culprit["replica_id"]
-    where = _place_clause(culprit, " ")
+    where = _place_clause(culprit, separator=" ")
     if culprit["section"]:
         where += f" (in {culprit['section']})"
     if len(not_waiting) < len(members):

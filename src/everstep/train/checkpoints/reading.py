@@ -96,7 +96,7 @@ class Checkpoint:
         if self.is_complete and not jobs:
             # Either an earlier release or another tool wrote these files. Only Everstep writes a
             # manifest, so reading it raises ConfigError in the second case.
-            _retrying(lambda: self._manifest(0))
+            _retrying(lambda: self._manifest(rank=0))
             jobs.add(files.EARLIER_RELEASE)
         return jobs
 
