@@ -249,8 +249,12 @@ class Evaluation:
             ]
             # Were all shares evaluated with the same buffers? That always holds for a single share.
             used_same_buffers = len(have_buffers) < 2 or all(have_buffers)
+            if used_same_buffers:
+                break
             source_has_answered = source in shares
-            if used_same_buffers or source_has_answered:
+            if source_has_answered:
+                # A source that still answers is not replaced. All shares count as they are, even
+                # the share of a member that did not get the buffers.
                 break
             if not holds_whole_model:
                 # All ranks of the group would have to evaluate again together, and they have no way

@@ -115,7 +115,8 @@ class UnevenPasses:
         gone since the history's first step.
 
         Call this after every commit, with the step's members. The history's first call records them
-        in `first_members`. Later calls compare with that record, so all get the same answer.
+        in `first_members`, and later calls compare with that record. Every member holds the same
+        record, and so gets the same answer.
         """
         # A group that leaves lowers the count, and one that starts later has a higher incarnation.
         count_and_newest = [

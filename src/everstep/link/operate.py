@@ -190,7 +190,7 @@ def _request_in_turn(
 ) -> str:
     """Try the target's lighthouses in turn, and return the text of the first that answers.
 
-    Without `may_repeat`, a request that was sent and got no answer goes to no further address.
+    If `may_repeat` is False, a request that was sent and got no answer goes to no further address.
 
     Raises LighthouseUnreachable if none answers, or for status 503. An answer with any other error
     status raises as `ask` describes.
@@ -269,7 +269,7 @@ class Subscription:
     ) -> None:
         self._target = target
         self._urls = collections.deque(target.urls)  # the first is tried next
-        # Without `follow`, the subscription ends instead of waiting for new events.
+        # If `follow` is False, the subscription ends instead of waiting for new events.
         self._follow = follow
         self._kinds = frozenset(kinds) if kinds is not None else None
         self._cursor = after

@@ -131,6 +131,8 @@ class Optimizer(torch.optim.Optimizer):
         # The script may have made or changed this optimizer since the forward pass. If so, it must
         # still load its part of the state that came from another group or from a checkpoint.
         self._engine.live_state.load_late()
+        # Raise ConfigError if another object has since been registered under this optimizer's name.
+        self._engine.live_state.check_still_registered(self._name, self._load_as_joiner)
         self._check_kind()
         if self._before_step is not None:
             run_before_step(self._engine, self._before_step)
@@ -153,8 +155,6 @@ class Optimizer(torch.optim.Optimizer):
 
         The engine then raises ConfigError, except in the cases that `script_differs` lists.
         """
-        # Raise ConfigError if another object has since been registered under this name.
-        self._engine.live_state.check_still_registered(self._name, self._load_as_joiner)
         if self._mismatched_job_kind:
             self._engine.script_differs(
                 f"{self._name!r} is {self._kind} in this group, and {self._mismatched_job_kind} in "
@@ -169,9 +169,11 @@ class Optimizer(torch.optim.Optimizer):
         wrapped_count = self._engine.modules.wrapped_so_far
         if wrapped_count == 0 or wrapped_count != self._modules_at_last_check:
             # Fed parameters are not checked, since their gradients are derived from those that a
-            # wrapped module has averaged. Without a wrapped module, no parameter counts as fed.
+            # wrapped module has averaged.
             fed = self._fed.find()
             if wrapped_count == 0:
+                # Without a wrapped module, no parameter counts as fed. The call above is still
+                # needed, since it removes the hooks that watch the parameters.
                 fed = set()
             self._engine.check_averaged(it for it in self._parameters() if id(it) not in fed)
             self._modules_at_last_check = wrapped_count

@@ -197,9 +197,10 @@ class ReplicaState:
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # A member without state has usually never voted, so the lighthouse concludes that its
-        # quorum has committed no step (P1). This flag, sent as `Report.has_dropped`, prevents that
-        # conclusion. It is set when the member begins to run along, or drops weights that differed.
+        # A commit needs every member's vote, and a member without state has usually never voted.
+        # So if it reports no state, the lighthouse concludes that its quorum has committed no step.
+        # That may be wrong if it has run along (P1), or has dropped weights that differed. In those
+        # cases this flag is set, and is sent as `Report.has_dropped`.
         self.may_have_voted_without_state = False
 
         self._init_running_along()

@@ -65,8 +65,8 @@ class NodeBook:
         # What the first agent of the job's current run has launched.
         self._first_launch: Launched | None = None
         self._newest_started_at = 0.0
-        # The group whose link closed last, if its agent had reported the group's end. It is None if
-        # that link closed without such a report, as when the agent is killed.
+        # The job's outcome is that of the group that ends last, so this keeps that group's name.
+        # It is None if the latest link to close has reported no end, as when an agent is killed.
         self._ended_last: str | None = None
         # The operator has stopped the current run.
         self.is_stopped = False
