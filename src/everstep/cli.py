@@ -333,9 +333,11 @@ def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
 
     The result has the key `port` only if `--bind` names a port. Otherwise `--port` still applies.
     """
-    # `--bind 0` is short for 0.0.0.0, and is not a port. LighthouseSettings rejects an empty value.
-    if bind is None or spelling.unquoted(bind) in ("", "0"):
+    if bind is None:
         return {}
+    # These two values go to LighthouseSettings as typed. It rejects "", and reads "0" as 0.0.0.0.
+    if spelling.unquoted(bind) in ("", "0"):
+        return {"bind": bind}
     address = addresses.ADDRESS.parse(bind, "--bind")
     if address.port is None:
         return {"bind": address.host}

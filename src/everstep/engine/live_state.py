@@ -232,10 +232,10 @@ class LiveState:
 
     def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
         """Load `state` into the registered parts. The caller has verified all its bytes."""
-        # `state` has every registered part: recovery/fit.py refuses one that does not.
         self.is_from_checkpoint = is_from_checkpoint
         self._recovered = state
         self.new_parts.clear()
+        # `state` has every registered part, since recovery/fit.py refuses a state that lacks any.
         self._pending_loads = OrderedSet(self._parts)
         self.load_late()
 

@@ -174,6 +174,7 @@ class Reducer:
             trained = [parameter for parameter in self._parameters if parameter.requires_grad]
             for parameter in trained:
                 self._hook_parameter(parameter)
+            # The buckets get the flags, so that members can check that they froze the same layers.
             self._buckets_for[is_trained] = make_buckets(trained, is_trained)
         return self._buckets_for[is_trained]
 
@@ -292,6 +293,7 @@ class Reducer:
 
     @property
     def _reduces_gradients(self) -> bool:
+        """False within `no_sync()`, and for all but a step's last batch from `sampler.steps()`."""
         return self.is_syncing and not self._engine.step_so_far.has_more_batches
 
     def _find_copies(self) -> None:

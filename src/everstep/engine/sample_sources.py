@@ -138,8 +138,9 @@ class SampleSources:
         if drawing:
             self._last_weight = max(row.weight for row in drawing)
         else:
-            # The script is using its last batches again, as in a second optimizer's step. The
-            # weight is then 1, or stays 0 if those batches did not count before.
+            # The script is using its last batches again, as in a second optimizer's step. This
+            # step has no new batches to count, so its gradients get the default weight of 1. But a
+            # weight of 0 stays: batches that did not count before do not count now.
             self._last_weight = min(self._last_weight, 1)
         # The step header gets one row that combines all sources. Its `digest` makes the lineage
         # depend on the samples. Its `draws` lets the ranks of a group check that they drew alike.

@@ -197,8 +197,8 @@ def _adapt_hook(function: Callable[[State], Any] | None) -> Callable[[Attempt], 
 class _Hook:
     """A hook that accepts any arguments and does nothing.
 
-    It is the base of the hooks below. It also stands in for NVIDIA's other hooks (`_Hooks`), such
-    as those whose work Everstep does in every call anyway.
+    It is the base of the hooks below. It also stands in for NVIDIA's other hooks, such as those
+    whose work Everstep does in every call anyway.
     """
 
     def __init__(self, *_: object, **__: object) -> None:
@@ -286,7 +286,7 @@ def _max_active_world_size(
     return _keep_first(lambda count: count if limit is None else min(count, limit))
 
 
-class _Hooks(SimpleNamespace):
+class _HookModule(SimpleNamespace):
     """Stands for one of NVIDIA's modules of hooks. Any hook that it does not list does nothing."""
 
     def __getattr__(self, name: str) -> type[_Hook]:
@@ -294,10 +294,10 @@ class _Hooks(SimpleNamespace):
 
 
 # Scripts use these names as modules, as in `inprocess.initialize.RetryController(...)`.
-initialize = _Hooks(RetryController=_RetryController)
-finalize = _Hooks(ThreadedFinalize=_ThreadedFinalize)
-health_check = _Hooks(FaultCounter=_FaultCounter)
-abort = completion = terminate = nested_restarter = _Hooks()
+initialize = _HookModule(RetryController=_RetryController)
+finalize = _HookModule(ThreadedFinalize=_ThreadedFinalize)
+health_check = _HookModule(FaultCounter=_FaultCounter)
+abort = completion = terminate = nested_restarter = _HookModule()
 rank_assignment = SimpleNamespace(
     # A `_Hook` returns its argument, so with these two all ranks stay active and keep their order.
     ActivateAllRanks=_Hook,

@@ -416,7 +416,7 @@ class Checkpointer(Checkpoints):
 
     @property
     def _has_save_to_begin(self) -> bool:
-        """Whether this group writes the checkpoints, and has begun no save of the last step."""
+        """Whether this group writes the checkpoints, and has begun no save of its newest step."""
         return self._step_to_save is not None and self._step_to_save != self._last_save_begun_step
 
     def _begin_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
