@@ -339,8 +339,8 @@ class NcclWork:
         work = self._work
         if work is None:
             return True
-        # On another thread, `_abort` may set `_is_valid` until it sets `abort_done`. So read
-        # `abort_done` first: if the abort was over here, the value of `_is_valid` below is final.
+        # `_abort` runs on another thread. It may set `_is_valid`, and afterwards sets `abort_done`.
+        # So read `abort_done` before `_is_valid`: if `abort_done` is set, `_is_valid` is final.
         abort_was_over = group.abort_done.is_set()
         if self._has_ended_on_gpu():
             # A group is condemned before it is aborted. If it is still not condemned now, after the

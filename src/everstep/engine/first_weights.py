@@ -83,7 +83,8 @@ class FirstWeights:
         """Fetch the state now, if the job is running and the state exceeds SMALL_STATE_BYTES."""
         self.stop_watching()
         may_fetch = not self._has_tried and bool(self._ask_for_donor().addresses)
-        # `state_dict()` may be a collective, so all ranks of the group call it, or none.
+        # `save()` calls the modules' `state_dict()`, which may be a collective. So all ranks of the
+        # group call `save()`, or none.
         if not self._is_true_on_any_rank(may_fetch):
             return
         own_state = self._state.save()

@@ -465,9 +465,11 @@ class Stepper:
         numbers = [*flags, *extremes(self._attempt.own_reductions)]
         # `least` returns each number's minimum over all members. A flag stays 1 only if all set it.
         minima = self._presence.group.least("which operations are needed", numbers)
-        are_all_needed, have_joiners_differed_before, *own_reduction_extremes = minima
-        helps_joiners = have_joiners_differed_before and are_equal(*own_reduction_extremes)
-        if are_all_needed or (self.along.has_partial_members(quorum) and not helps_joiners):
+        are_all_needed, have_all_differed_before, *own_reduction_extremes = minima
+        if are_all_needed:
+            return
+        helps_partial_members = have_all_differed_before and are_equal(*own_reduction_extremes)
+        if self.along.has_partial_members(quorum) and not helps_partial_members:
             return
         self.makes_optional = False
         self._journal.withdraw_optional()

@@ -227,6 +227,7 @@ class StepWatch:
                 self._client.report(RankReport(news=RankNews.CLEARED, rank=suspect, detail=detail))
             self._has_logged_stacks = False
             return
+        is_new_stall = self._stall is None
         detail = f"no step for {stall.for_s:.0f} s after step {self._judge.steps}: {stall.where}"
         # The stacks are logged once for each stall: at once if the ranks are idle, and only after
         # BUSY_S if they are busy, since busy ranks probably do useful work.
@@ -236,9 +237,9 @@ class StepWatch:
             if self._restarts_on_hang:
                 then = "If this lasts, the workers are restarted (--restart-on-hang)"
             log.warning("%s. %s\n%s", detail, then, stall.stacks.rstrip())
-        elif self._stall is None:
+        elif is_new_stall:
             log.info("%s", detail)
-        if self._stall is None:
+        if is_new_stall:
             suspected = RankReport(
                 news=RankNews.SUSPECTED,
                 rank=suspect,

@@ -309,8 +309,8 @@ class Beats:
                 "name for it, without the step number"
             )
         if thread.unwatched_row_start is None:
-            # The thread needs an UNWATCHED row. If none is free, it keeps this dummy row, which
-            # the agent ignores.
+            # The default is the dummy row, which the agent ignores. The thread gets an UNWATCHED
+            # row instead if a row is free.
             thread.unwatched_row_start = page.DUMMY_ROW_START
             # The last row that the agent reads is reserved for the main thread, which trains.
             rows_max = _REAL_ROWS if thread.number == MAIN_THREAD else _REAL_ROWS - 1

@@ -25,8 +25,8 @@ from everstep.settings.worker_environment import monitor_paths
 _OPTIMIZER_MODULE = "torch.optim.optimizer"
 _DISABLE_DYNAMO = "_disable_dynamo"
 _REGISTER_HOOK = "register_optimizer_step_post_hook"
-# The limit of `_Counter._stepped`. That set could grow without end if a script makes a new
-# optimizer for each step.
+# The hook remembers the optimizers that have stepped in the current step, up to this many. Without
+# a limit, that set could grow without end if a script makes a new optimizer for each step.
 OPTIMIZERS_MAX = 10_000
 
 

@@ -82,15 +82,15 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
             f"others may come back, {first} among them"
         )
     for proposal in view.proposals:
-        if proposal.id > view.current.id and not _cannot_be_running(proposal, survivors, view):
+        if proposal.id > view.current.id and _may_be_running(proposal, survivors, view):
             return Pending(
                 f"proposal {proposal.id} may have been adopted by members that do not answer"
             )
     return Won(survivors)
 
 
-def _cannot_be_running(proposal: Quorum, survivors: Sequence[MemberId], view: RoundView) -> bool:
-    """Return whether it is certain that `proposal` has not become a running quorum unnoticed.
+def _may_be_running(proposal: Quorum, survivors: Sequence[MemberId], view: RoundView) -> bool:
+    """Return whether `proposal` may have become a running quorum unnoticed.
 
     Suppose that the quorum is A and B, and the proposal is A alone. Both vote for it. A sees the
     vote end, adopts the proposal and trains on, but its link to the lighthouse is down. B does not
@@ -99,19 +99,19 @@ def _cannot_be_running(proposal: Quorum, survivors: Sequence[MemberId], view: Ro
 
     That cannot have happened in any of these cases:
 
+    - The proposal has no members.
     - A survivor is a member of the proposal. The proposal commits no step without it.
     - One of the proposal's members never had the state, and so has never voted on a step.
     - A survivor did not vote for the proposal. Adopting it takes every member's vote.
-    - The proposal has no members.
     """
     members = set(proposal.member_ids)
     if not members or any(survivor in members for survivor in survivors):
-        return True
+        return False
     if any(m in view.reports and view.reports[m].never_had_state for m in members):
-        return True
+        return False
     reports = [view.reports[survivor] for survivor in survivors]
-    return any(
-        report.phase is not Phase.VOTING or report.voted_for != proposal.id for report in reports
+    return all(
+        report.phase is Phase.VOTING and report.voted_for == proposal.id for report in reports
     )
 
 

@@ -229,7 +229,7 @@ def empty_state(
     """Return the saved state with unfilled tensors, and a dict of those tensors by name."""
     tensors: dict[str, Any] = {}
     meshes = Meshes(script_state)
-    templates = dict(_counterparts(build(manifest), script_state))
+    counterparts = dict(_counterparts(build(manifest), script_state))
 
     def make_tensor(node: TensorNode) -> object:
         tensors[node.path] = torch.empty_strided(
@@ -238,15 +238,16 @@ def empty_state(
         return tensors[node.path]
 
     def make_sharded(node: ShardedNode, local: object) -> object:
-        # `make_tensor` has just made `local`, and put it into `tensors`. It is replaced there.
+        # `make_tensor` has just made the plain tensor `local`, and stored it as `tensors[name]`.
+        # The sharded tensor takes its place in `tensors`.
         name = manifest.tensors[node.part].path
         # Shard the tensor as the script shards its counterpart now, which may differ from how it
         # was saved. A tensor without a counterpart is sharded as it was saved.
-        template = templates.get((node.spread, node.shape))
-        if template is None:
+        counterpart = counterparts.get((node.spread, node.shape))
+        if counterpart is None:
             tensors[name] = meshes.build(node, local)
         else:
-            tensors[name] = torch.empty_like(template, dtype=tensors[name].dtype)
+            tensors[name] = torch.empty_like(counterpart, dtype=tensors[name].dtype)
         return tensors[name]
 
     return build(manifest, make_tensor, make_sharded), tensors
