@@ -225,9 +225,11 @@ def _display_name(name: str) -> str:
 def _outsider_grace_s(status: Status, grace_s: float) -> float | None:
     """Return the time from SIGTERM to SIGKILL for a group outside of the quorum.
 
-    While there is a quorum, its members have the job's state, so this group may be killed within
-    `grace_s`. Without a quorum, as after a restart of the lighthouse, this group may have state to
-    save. The result is then None, which lets the agent use its own timeout.
+    While there is a quorum, its members have the job's state, so this group may be killed. It gets
+    only a share of `grace_s`, so that it is gone before `grace_s` is over.
+
+    Without a quorum, as after a restart of the lighthouse, this group may have state to save. The
+    result is then None, which lets the agent use its own timeout.
     """
     return PATIENT_SHARE * grace_s if status["quorum_members"] else None
 

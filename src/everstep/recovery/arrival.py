@@ -100,8 +100,7 @@ class Arrival:
         self._memory: list[memoryview] | None = []
         # While `_memory` is None, a chunk's bytes pass through these buffers in host memory.
         self._staging_buffers: dict[int, list[torch.Tensor]] = {}
-        # The bytes of these chunks are in `_regions` already. If `chunk` makes new staging buffers
-        # for such a chunk, it fills them from `_regions`, since the caller may compute a digest.
+        # The bytes of these chunks are in `_regions` already.
         self._written_chunks: set[int] = set()
         # For each of the peer's regions, this has our own region with the same layout, or None.
         self._local_regions: list[torch.Tensor | None] = []
@@ -159,6 +158,7 @@ class Arrival:
         assert self._staging is not None
         if index not in self._staging_buffers:
             if index in self._written_chunks:
+                # The caller may compute a digest, so the new buffers must have the chunk's bytes.
                 self._staging_buffers[index] = self._staging.download(self._parts(index))
             else:
                 self._staging_buffers[index] = self._staging.buffers_for(self._parts(index))

@@ -85,10 +85,8 @@ Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
 # When the last group is drained, it waits for another group to take over the state. The wait is its
 # `drain_grace_s` times this factor, because the other group has to start first.
 SUCCESSOR_WAIT_FACTOR = 3
-# A *reader* is a group that fetches a member's state before it says Hello (donors.py). It repeats
-# its AskDonor within this time. Suppose that the last member asks to leave during such a fetch. The
-# reader's next AskDonor then finds no donor, and the reader says Hello at once. The leaver waits
-# this long for that Hello, so that the reader can take over and the job does not end.
+# A *reader* is a group that fetches a member's state before it says Hello (donors.py). While it
+# fetches, it repeats its AskDonor within this time.
 READER_TIMEOUT_S = 3.0
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
 
@@ -450,16 +448,21 @@ class LighthouseMachine:
                 why = "the operator says that it is gone"
                 out += self._reconfigurer.suspect(member, Cause.PROCESS_EXITED, why, now)
                 out += self._reconfigurer.try_grant(now)
+            elif request.is_stop:
+                # The whole job is to stop, so the last member must not wait for a successor.
+                out += self._drain(member, now, successor_wait_s=0.0)
             else:
-                # If the whole job is to stop, the last member must not wait for a successor. So
-                # `grace_s` is 0 in that case.
-                peer = None if request.is_stop else self._roster.of(member)
+                peer = self._roster.of(member)
                 grace_s = peer.hello.drain_grace_s if peer else 0.0
                 out += self._drain(member, now, SUCCESSOR_WAIT_FACTOR * grace_s)
         return out
 
     def _wait_for_reader_s(self, member: MemberId, now: float) -> float:
-        """Return how long a member that asks to leave waits for a reader (see READER_TIMEOUT_S).
+        """Return how long a member that asks to leave waits for a reader's Hello.
+
+        Suppose that the last member asks to leave while a reader fetches its state. The reader's
+        next AskDonor then finds no donor, and the reader says Hello at once. The member waits for
+        that Hello, so that the reader can take over and the job does not end.
 
         A member that is leaving already gets no further wait.
         """
@@ -553,8 +556,8 @@ class LighthouseMachine:
             # The last members have all left at one step boundary.
             return True
         reports = state.round.reports if state.round is not None else ()
-        # A member counts as gone only if it has departed, is a suspect, or has reported that it has
-        # no state. One member may be in several of these collections, so the sum is an upper bound.
+        # Every member that is gone has departed, is a suspect, or has answered the round. So this
+        # sum is an upper bound. The exact test is at the end of this method.
         gone_at_most = len(state.departed) + len(state.suspects) + len(reports)
         if gone_at_most < len(state.current.members):
             # Fast path: nearly every message gets here, so it must not iterate over the members.

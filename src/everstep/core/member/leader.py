@@ -276,7 +276,7 @@ class Leader(Replica):
                 runs_along = all(report.runs_along for report in reports.values())
                 return super().receive(ReadyToJoin(runs_along=runs_along), now)
             case BarrierEnded():
-                # Use the leader's own report, since the followers send theirs with empty `claims`.
+                # Only the leader's report has `claims`: what each member says about its state.
                 return super().receive(reports[LEADER_RANK], now)
             case StateRecovered() if self.lineage is None:
                 # If replica.py accepts the event, it sets the lineage, and every rank must then
@@ -415,8 +415,8 @@ def _group_objection(ballots: list[Ballot]) -> str:
     for rank, ballot in enumerate(ballots):
         if ballot.objection:
             return ballot.objection if rank == LEADER_RANK else f"rank {rank}: {ballot.objection}"
-    # `shares` is a digest of how many samples each member has drawn. `reduced_in` is the quorum in
-    # which the step's first reductions were made.
+    # The ranks must agree on how much data each member has drawn (`shares`), and on the quorum in
+    # which the step's first unit was reduced (`reduced_in`). Both differences get the same text.
     if len({(ballot.shares, ballot.reduced_in) for ballot in ballots}) > 1:
         return "the ranks of this group contributed different numbers of batches"
     return ""

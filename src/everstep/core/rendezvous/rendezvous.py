@@ -120,8 +120,8 @@ class RendezvousMachine:
         self._rounds = Rounds(config, self._roster)
         # Only a world that was regrouped has seats.
         self._seats: Seats | None = None
-        # For each contender, the time after which a message from the node_id's present owner proves
-        # that the owner lives. The key is the contender's *nonce*, the random id of its process.
+        # `_answer_contender` keeps a time here for each contender. The key is the contender's
+        # *nonce*, the random id of its process.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # The earliest deadline of any node, as `next_deadline` last computed it. A tick that comes
         # much later shows that the lighthouse's own process was paused.

@@ -163,10 +163,11 @@ def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
 def _known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, GroupState]:
     """Return the groups' states from the raw status, where they should override the events.
 
-    `present` has the rows of the connected groups, by name. Each loop below overrides the loops
-    before it. A state of None means that the events' state is kept.
+    `present` has the rows of the connected groups, by name.
     """
     missed = dict.fromkeys(row["group"] for row in job["missed"])
+    # Each loop overrides the loops before it. A group that ends up with None is left out of the
+    # result, and so keeps its state from the events.
     states: dict[str, GroupState | None] = {}
     for name in missed:
         # If the events show the group as dead, keep that state, which tells more than SILENT.

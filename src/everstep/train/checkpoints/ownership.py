@@ -112,8 +112,9 @@ class Ownership:
             self._warn_displaced(owner)
             return self.fallback_subfolder
         if self._is_first_rank and (owner is None or not has_claimed):
-            # This history has no claim here. Writing it may have failed at the start, somebody may
-            # have emptied the folder, or the group that began the history may use another folder.
+            # The claim that is made at the start of a history is missing here. Writing it may have
+            # failed, or somebody may have emptied the folder. Or the group that made the claim
+            # saves to another folder than this group does.
             self.claim()
         self._has_claimed |= is_claim_listed
         self._warn_of_new_subfolders(subfolders_among(names))
