@@ -137,7 +137,7 @@ class Holdings:
         # With nothing declared and no automatic groups, it is too early to decide: the script may
         # yet call init_process_group().
         if held.declared is not None or grouping() is Grouping.AUTOMATIC:
-            self.copies_of(name)
+            self._decide_once(name)
 
     @property
     def has_modules(self) -> bool:
@@ -149,12 +149,8 @@ class Holdings:
 
         The first call for a module decides what the ranks hold.
         """
-        held = self._held[name]
-        if self._copies is None:
-            return None
-        if held.holding is None:
-            held.holding = self._decide(name, held, self._copies)
-        return self._copies if held.holding is Holding.COPIES else None
+        self._decide_once(name)
+        return self._copies if self._held[name].holding is Holding.COPIES else None
 
     def begin_training(self, name: str) -> Copies | None:
         """Make copies equal again, and return `copies_of(name)`. Call this before the first pass.
@@ -210,6 +206,11 @@ class Holdings:
         if not self._held:
             for name, module in self._comparison.modules().items():
                 self._held[name] = _Held(module, _declared_holding(None, module))
+
+    def _decide_once(self, name: str) -> None:
+        held = self._held[name]
+        if self._copies is not None and held.holding is None:
+            held.holding = self._decide(name, held, self._copies)
 
     def _decide(self, name: str, held: _Held, copies: Copies) -> Holding:
         """Decide what the ranks hold of this module, and make copies equal.

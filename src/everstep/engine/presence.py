@@ -161,7 +161,7 @@ class Presence:
         self.log = JobLog(log, self._log_context)
         # The job's shared secret, which authenticates connections. It may be empty on loopback.
         self.token = settings.token or b""
-        # This file tells the agent about the script's progress, and how the script has ended.
+        # The steps file tells the agent about the script's progress, and how the script has ended.
         self.steps_file = StepsFile(settings.steps_file)
 
         # This is the machine's lock. It is notified whenever the machine may have changed.

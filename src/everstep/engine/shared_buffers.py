@@ -121,7 +121,7 @@ class SharedBuffers:
         """
         self._is_wrapper_called = True
         if not self._is_training_pass or not self._can_send(copies):
-            self._apply_kept()
+            self._prepare_without_broadcast()
             return
         step = self._step
         just_saved = self._save_for_rollback()
@@ -143,7 +143,7 @@ class SharedBuffers:
             self._save_for_rollback()
         else:
             # Without calls of the wrapper, the kept values are the only way to share the buffers.
-            self._apply_kept()
+            self._prepare_without_broadcast()
 
     @property
     def _is_training_pass(self) -> bool:
@@ -188,7 +188,7 @@ class SharedBuffers:
             )
         if not self._engine.stepper.makes_optional:
             # The broadcast was dropped: the groups turned out to make different forward passes.
-            self._apply_kept()
+            self._prepare_without_broadcast()
         elif received:
             self._step.has_sent = True
             # After a rollout, skip the small buffers, so that they keep the rollout's changes. They
@@ -200,11 +200,13 @@ class SharedBuffers:
                 # The kept values are older than those just written, so they must not be applied.
                 self._kept.is_applied = True
 
-    def _apply_kept(self) -> None:
+    def _prepare_without_broadcast(self) -> None:
+        """Prepare a pass that gets no broadcast: save for a rollback, and apply the kept values."""
         # Within the engine's `evaluate`, the module holds the first group's buffers already.
         if self._engine.is_evaluating:
             return
         self._save_for_rollback()
+        # After a rollout, the buffers keep the rollout's changes.
         if self._kept is not None and not self._follows_rollout:
             self._kept.apply()
         self._follows_rollout = self._is_rollout

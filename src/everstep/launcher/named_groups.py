@@ -39,12 +39,14 @@ def group_ids(
     nodes_min, nodes_max = options.nnodes
     name = options.replica_group_id
     first_group = 0
+    # If no other node can ever join (`is_alone`), unnamed groups are simply numbered from 0.
     if not name and not meeting.is_alone:
         if _is_group_a_slurm_job(options, node, count):
             # The id is missing only if SLURM_JOB_ID is unset while Slurm's other variables are set.
             name = f"job-{node.slurm_job_id}" if node.slurm_job_id else hostname
         elif _runs_all_groups_under_slurm(options, node, count):
-            first_group = 0
+            # These groups are numbered from 0 too.
+            pass
         elif node.number is not None and nodes_min == nodes_max:
             # With 2 nodes to a group and `count` 4, nodes 0 and 1 run the groups 0 to 3, nodes 2
             # and 3 run the groups 4 to 7, and so on.

@@ -252,7 +252,8 @@ class Lighthouse:
     async def deposed(self) -> str:
         """Wait until this lighthouse loses the lead, and return why. It then sends nothing.
 
-        This returns only if the state is in etcd. Otherwise it waits until it is cancelled.
+        Only with etcd can the lead be lost. With a state directory, or with no stored state, this
+        waits until it is cancelled.
         """
         if self._state is not None:
             return await self._state.deposed()

@@ -23,9 +23,9 @@ OVERLAP_STEPS = 3
 # The validation loss may differ by this fraction even if the undisturbed runs all agree exactly.
 LOSS_MARGIN = 0.02
 # A worker may use GROWTH_MAX times the memory and descriptors that the largest worker had at its
-# first measurement, and DESCRIPTORS_SLACK descriptors more. The same holds for launchers. A process
-# is not compared with itself, because it may take over a duty later and rightly grow: one worker
-# saves the checkpoints, and one launcher leads the others.
+# first measurement, and DESCRIPTORS_SLACK descriptors more. The same holds for launchers. The
+# largest one sets the limit because any process may take over a duty later, and rightly grow: one
+# worker saves the checkpoints, and one launcher leads the others.
 GROWTH_MAX = 1.5
 DESCRIPTORS_SLACK = 16
 FAULTS_SHOWN = 3
@@ -47,7 +47,8 @@ SAMPLES_ONCE = "Each sample counts once in an epoch"
 REPLAYS = "The weights are those of a plain replay"
 LEARNS = "The validation loss is that of undisturbed runs"
 NO_LEAK = "Memory and descriptors do not grow"
-# A run that breaks one of these has trained something other than it should have.
+
+# A run that breaks a claim in RESULTS has trained something other than it should have.
 RESULTS = (EQUAL_WEIGHTS, SAMPLES_ONCE, REPLAYS)
 
 
@@ -170,8 +171,9 @@ def no_leak(usages: list[Usage]) -> Finding:
     faults = []
     for measurements in by_process.values():
         first = measurements[0]
+        # The role is "worker" or "launcher". It changes only if a node has reused the pid.
         role = measurements[-1].role
-        # Compare with the processes that began in this role. If none did, use this process alone.
+        # Compare with all processes that began in this role. The fallback is for a reused pid.
         baselines = [usage for usage in first_of_each if usage.role == role] or [first]
         # Take the lower of the last two measurements, so that a brief peak is not a leak.
         megabytes = min(usage.megabytes for usage in measurements[-2:])

@@ -57,9 +57,9 @@ class Admission:
         self._detector = state.detector
         self._reconfigurer = reconfigurer
         self._workers = workers
-        # A *contender* is a process that claims the replica_id of a connected process. It is
-        # refused if the connected process is still heard two heartbeats after the contender's first
-        # Hello. This dict holds that time, by the contender's nonce (the id of its process).
+        # A *contender* is a process that claims the replica_id of a connected process. This maps a
+        # contender's nonce (the id of its process) to the time of its first Hello plus two
+        # heartbeats. If the connected process is still heard after that, the contender is refused.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # For each replica_id, this is the incarnation that became a joiner last.
         self._last_joiner_of: dict[str, MemberId] = {}
@@ -119,12 +119,14 @@ class Admission:
                 "replica groups: lower --min-replicas or raise NUM_REPLICA_GROUPS"
             )
             return Refused(RefusalCode.BAD_CONFIG, detail)
-        # A process that comes after the job's end may be a late restart, which must not begin the
-        # job again (`is_too_late`). But if joiners wait already, a new run is starting, and the
-        # process belongs to that run.
-        has_new_job = bool(self._joiners)
-        is_after_the_end = state.ended and not report.has_state and not has_new_job
-        if is_after_the_end and self._workers.is_too_late(name, hello.nonce, hello.workers, now):
+        if not state.ended or report.has_state:
+            return None
+        # The job has ended. If joiners wait already, a new run is starting, and this process
+        # belongs to that run.
+        if self._joiners:
+            return None
+        # A late restart from the finished run must not begin the job again.
+        if self._workers.is_too_late(name, hello.nonce, hello.workers, now):
             return JOB_FINISHED
         return None
 
@@ -154,7 +156,7 @@ class Admission:
             return None
         detail = (
             f"the job here has no name, and {name} runs {hello.script}, "
-            f"{other.member.replica_id} {other.hello.script}. "
+            f"{other.member.replica_id} runs {other.hello.script}. "
             "If these are two jobs, name the new one with EVERSTEP_JOB_ID or "
             "`everstep run --rdzv-id`. If they are one job, give all its groups the same job name"
         )
@@ -287,8 +289,9 @@ class Admission:
         # Bring the member up to date with what has happened while its link was down.
         if state.round is not None and peer.hello.round > state.round.id:
             # The member would ignore the open round, because it has answered a round with a higher
-            # id. That round came from an earlier lighthouse whose clock was ahead. A new round gets
-            # an id that the member accepts, because `Strangers.judge` has just raised the epoch.
+            # id. A round's id begins with the epoch, which a restarted lighthouse takes from its
+            # clock. So an earlier lighthouse whose clock was ahead may have issued higher ids.
+            # `Strangers.judge` has just raised the epoch, so the member accepts a new round.
             why = f"{member} knows round {peer.hello.round}"
             out += self._reconfigurer.open_round(
                 state.current_suspects(), Cause.OUT_OF_STEP, why, now

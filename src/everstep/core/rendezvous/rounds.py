@@ -113,7 +113,7 @@ class Rounds:
             if self.stage is Stage.COMPLETE and last_round == self.round:
                 self._barrier.arrive(node_id)
                 # `dissolve` remembers `ranks` for the next round. A restored round may lack this
-                # node so far, so add the node first.
+                # node so far, so add the node first, unless its rank is taken already.
                 if rank is not None and rank not in self._restored_ranks:
                     self.ranks.setdefault(node_id, rank)
                 return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)
