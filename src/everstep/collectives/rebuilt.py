@@ -12,6 +12,8 @@ A group ends in up to four stages:
     cut          the operations under way are made to fail
     drain        the caller waits until they no longer touch their tensors
     take_down    the group's threads and descriptors are freed
+
+To *abort* a group is to condemn and cut it.
 """
 
 import ctypes

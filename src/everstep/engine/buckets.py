@@ -186,8 +186,8 @@ class GradientReduction:
     def buffer_to_overwrite(self) -> torch.Tensor:
         """Return a buffer of zeros, to receive the result from other members after a failure.
 
-        The buffer is new, and `release` never puts it into the pool. This object has no Work for
-        that transfer, and so cannot tell when the writes have ended.
+        This object has no Work for that transfer, and cannot tell when its writes have ended. So
+        the buffer is a new one, which `release` never puts into the pool.
         """
         self.release()
         self._buffer = _Buffer(self._bucket.parameters, self._header_numel)
@@ -268,9 +268,9 @@ def make_buckets(
 
     The last parameters come first, since the backward pass computes their gradients first.
 
-    If `parameters` are the trained ones of a module, pass the `requires_grad` flags of all that
-    module's parameters as `is_trained`. Members compare these flags and the sizes of `parameters`
-    before they reduce.
+    Before they reduce, members compare the sizes of `parameters`, and also `is_trained`. That
+    argument reveals members that have frozen different parameters of a module. It holds the
+    `requires_grad` flag of each of the module's parameters, including the frozen ones.
     """
     buckets: list[list[torch.nn.Parameter]] = []
     # For each dtype and device, the index of the bucket that is being filled.

@@ -137,9 +137,9 @@ class Layout:
 
     def __init__(self, watched: Sequence[Watched], parts_max: int, host: str) -> None:
         self.watched = tuple(watched)
-        # These texts describe the layout. The first has `parts_max`, the number of steps within
-        # which all weights are compared, and each further one describes a parameter. Members with
-        # the same layout have the same texts, and the same digest of them.
+        # Members with the same layout have the same texts, and the same digest of them. The first
+        # text says within how many steps all weights are compared. Then comes one text for each
+        # parameter.
         self.texts = (f"within={parts_max}", *map(str, watched))
         self.digest = xxhash.xxh3_64_intdigest("\n".join(self.texts).encode())
         self._values = [local_values(each.parameter) for each in watched]
@@ -227,8 +227,8 @@ class WatchedParameters:
         self._modules: dict[str, torch.nn.Module] = {}
         self._optimizers: dict[str, torch.optim.Optimizer] = {}
         # The next two fields let `layout` notice a change without walking through the modules.
-        # These are the very dicts in which torch keeps each module's parameters and children. So a
-        # parameter that the script adds or replaces shows up in them.
+        # `_tables` has the very dicts in which torch keeps each module's parameters and children.
+        # So a parameter that the script adds or replaces shows up in them.
         self._tables: list[Mapping[str, object]] = []
         # The objects in `_tables` and in the optimizers' groups when the layout was made.
         self._objects_at_layout: list[object] = []

@@ -108,7 +108,7 @@ class WrappedModules:
         """Raise ConfigError if this optimizer, which is about to step, trains a wrapped module.
 
         The engine calls this if a torch optimizer's `step()` comes before the vote. Only the
-        optimizer's first parameter is checked. Inner steps are allowed (`_is_inner_optimizer`).
+        optimizer's first parameter is checked. `_is_inner_optimizer` explains the one exception.
         """
         first = next(_parameters_of(optimizer), None)
         if (

@@ -119,9 +119,9 @@ def read(
 
     Raises ConfigError if a value or a file is invalid.
     """
-    in_line_or_environment = _in_environment(environ) | _with_origin(
-        command_line.parse(arguments, prog), COMMAND_LINE
-    )
+    in_environment = _in_environment(environ)
+    in_line = _with_origin(command_line.parse(arguments, prog), COMMAND_LINE)
+    in_line_or_environment = in_environment | in_line
     in_files: dict[str, RawOption] = {}
     if "config" in in_line_or_environment:
         path = spelling.PATH.parse(in_line_or_environment["config"].value, "--config")

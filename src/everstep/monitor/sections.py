@@ -45,9 +45,9 @@ class SectionHandle:
         self.thread = thread
         self.is_open = False
         self.opened_at = 0
-        # The Track writes into the row how often the section has run, and its longest recent
-        # duration. The agent derives its hang timeouts from these two numbers.
-        # The Track also sets a flag in the row once the first durations, its warm-up, are over.
+        # A Track (track.py) writes into the row how often the section has run, and its longest
+        # recent duration. The agent derives its hang timeouts from these two numbers.
+        # The section's first few runs are a warm-up. After them, the Track sets a flag in the row.
         publish = beats.publisher(row_start + page.R_COUNT, flags_word=row_start + page.R_FLAGS)
         self.track = Track(publish)
         self._times_closed = 0

@@ -281,8 +281,8 @@ class Raft:
     def _become_leader(self, now: float) -> Outgoing:
         """Become the leader, and write the newest entry again in the new term.
 
-        A Raft leader may commit only entries of its own term. This copy commits the state that the
-        leader has inherited.
+        A Raft leader may commit only entries of its own term. So it must write the inherited state
+        again in order to commit it.
         """
         self.role = Role.LEADER
         self.leader = self.me

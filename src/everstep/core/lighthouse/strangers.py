@@ -21,8 +21,9 @@ state of the lighthouse's current quorum:
   current one in its record.
 
 States are compared by their *branch*, the sequence of quorums that led to them (core/branches.py).
-`a.continues(b)` means that state a is b, or descends from it. JobState's `served` is the branch of
-the current quorum, and `issued` that of all quorums and proposals that the record has issued.
+`a.continues(b)` means that state a is b, or descends from it. JobState's `served` is the branch
+that ends with the current quorum. Its `issued` is the branch of every quorum that the record has
+issued, proposals included.
 
 A group is *missed* if the job waits for it, because it may hold state (JobState's `missed`).
 """
@@ -56,8 +57,8 @@ class _UnseenState(msgspec.Struct):
     # The groups that were missed when the operator gave the state up, or None if nobody knew which
     # groups exist.
     missed: frozenset[str] | None
-    # These groups have connected without state since, so the state that was given up is gone. State
-    # that turns up under their names later is another one, and is judged as usual.
+    # These groups have connected without state, so they no longer hold the state that was given up.
+    # If they bring state later, it is new, and is judged as usual.
     started_anew: set[str]
 
     def has(self, group: str) -> bool:
@@ -99,7 +100,8 @@ class Strangers:
             # the record lacks.
             if self._given_up_unseen is not None:
                 self._given_up_unseen.started_anew.add(hello.report.member.replica_id)
-            out = self._drop_record_if_outdated(hello, None, now) + self._miss_peers_of(hello, now)
+            out = self._drop_record_if_outdated(hello, branch=None, now=now)
+            out += self._miss_peers_of(hello, now)
             # This must come last. It records the Hello's quorum id as seen, and the two calls above
             # act only on an id that was not seen before.
             self._advance_ids_past(hello)
@@ -358,11 +360,11 @@ class Strangers:
         """Return the branch whose last quorum can be adopted now, or None and the reason."""
         state = self._state
         strangers = list(state.strangers.values())
-        # Strangers may replace the served state only if it does not descend from their state. And
-        # all members in the record must first have failed to reconnect in time.
         if state.served is not None:
             if choice := self.choice(now):
                 return None, choice
+            # Strangers may replace the served state only if it does not descend from their state.
+            # And all members in the record must first have failed to reconnect in time.
             strangers = [s for s in strangers if not state.served.continues(s.branch)]
             if not strangers or not self._are_all_members_overdue(now):
                 reason = "the lighthouse waits for the groups of the newest quorum that it knows"

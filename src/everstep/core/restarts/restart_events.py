@@ -259,7 +259,7 @@ class Report(msgspec.Struct, frozen=True):
 
     event: str
     fields: dict[str, object]
-    # Another node has already logged the cause.
+    # The line is logged at level DEBUG, because another node has already logged the cause.
     is_debug_only: bool = False
 
 

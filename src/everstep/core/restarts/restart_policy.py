@@ -185,10 +185,7 @@ class _Group(msgspec.Struct):
 
     @property
     def has_never_trained(self) -> bool:
-        """Whether the latest start has committed no step, and no earlier start has trained.
-
-        Running for `quick_s` counts as training only for the earlier starts, not for the latest.
-        """
+        """Whether the latest start has committed no step, and no earlier start has trained."""
         has_trained_earlier = 0 < self.first_trained_start < self.start_number
         return self.steps == 0 and not has_trained_earlier
 
@@ -555,7 +552,8 @@ class RestartMachine:
 
         Both texts go into the log: `why` is the failure, and `then` says why no restart follows.
         """
-        # A nonzero `ends_with` ends the whole job, unless another group has committed a step.
+        # If `ends_with` is nonzero, the lighthouse ends the whole job with that exit code. It does
+        # so only if the job has committed no step yet.
         ends_with = code if ends_job else 0
         actions: list[RestartAction] = [
             ReportFailure(group.name, why, then, ends_with, is_before_first_step=not group.steps)

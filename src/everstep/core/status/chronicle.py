@@ -152,7 +152,7 @@ class Chronicle:
         # The time of the first event. This lighthouse knows nothing of earlier incidents.
         self.began_at = 0.0
         self.resumed: Resumed | None = None
-        # Every group with the state has died, and no new history has begun yet.
+        # Every group that held the trained weights has died, and no new history has begun yet.
         self._is_history_lost = False
 
     def hear(self, event: JobEvent) -> None:
@@ -167,7 +167,7 @@ class Chronicle:
             case EventKind.QUORUM_CHANGED:
                 self._quorum_changed(event)
             case EventKind.HISTORY_LOST:
-                # The event names no quorum if the operator has discarded the state on purpose.
+                # The event names no quorum if the operator has discarded the weights on purpose.
                 is_discarded = not event.quorum_id
                 self._is_history_lost = not is_discarded
             case EventKind.MEMBER_FAILED:
@@ -279,7 +279,7 @@ class Chronicle:
         record.host = event.node or record.host
         record.restarts = event.restarts
         record.restarts_max = event.restarts_max
-        # A group that is on its way back already keeps its state.
+        # The group may be on its way back by now. In that case, its state does not change.
         if record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING):
             state = GroupState.RESTARTING if event.is_restarted else GroupState.FAILED
             record.enter(state, event.at, event.evidence)
