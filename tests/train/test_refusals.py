@@ -201,6 +201,20 @@ def test_a_learning_rate_that_the_script_sets_in_one_group_only_gives_way_and_th
     )
 
 
+def test_betas_may_be_a_list_as_a_configuration_file_gives_them() -> None:
+    def train(manager: es.Manager, group: int) -> list[float]:
+        net = torch.nn.Linear(4, 1)
+        adam = torch.optim.AdamW([{"params": net.parameters(), "betas": [0.9, 0.95]}])
+        model, optimizer = wrap(manager, net, adam)
+        for number in range(3):
+            optimizer.param_groups[0]["betas"] = [0.9, 0.95 - 0.01 * group * number]
+            assert make_step(model, optimizer, torch.ones(2, 4))
+        return list(optimizer.param_groups[0]["betas"])
+
+    one, other = run_groups(2, train)
+    assert one == other
+
+
 @pytest.mark.parametrize("seeds", [(0, 0), (0, 1)])
 def test_groups_that_train_on_the_same_batches_are_told_so(
     seeds: tuple[int, int], caplog: pytest.LogCaptureFixture
