@@ -71,15 +71,16 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
     history = parts[0]
     costs = costs_of(history, records)
     dataset_size = records.batches[0].dataset_size if records.batches else 0
-    # The samples of a sharded model are not checked. `history` has only the workers that hold
-    # part 0, and so lacks the batches of all other workers.
-    is_sharded = len(parts) > 1
-    batches = [] if is_sharded else batches_of(history.main_line, records)
+    if len(parts) > 1:
+        # `history` has only the workers that hold part 0, and so lacks the batches of all others.
+        samples = checks.Finding(checks.SAMPLES_ONCE, None, "the model is sharded")
+    else:
+        samples = checks.samples_once(batches_of(history.main_line, records), dataset_size)
     findings = [
         checks.recovers(records),
         checks.keeps_steps(history, records, costs),
         checks.equal_weights(parts),
-        checks.samples_once(batches, dataset_size),
+        samples,
         checks.replays(retraining.errors),
         checks.learns(retraining.losses, retraining.undisturbed),
         checks.no_leak(records.usages),
