@@ -38,6 +38,7 @@ def start_on(spawn, hosts, node, folder):
         "TMPDIR": str(folder),
         "EVERSTEP_TOKEN": "the token of this test",
         "PYTHON": sys.executable,
+        "PYTHONPATH": f"{ROOT / 'src'}:{ROOT}",
     }
     return spawn(["-c", EXEC, *inside, "sh", "-c", shell], env=environment)
 
