@@ -134,6 +134,9 @@ class LossWatch:
             return False
         if process.name in self._world.operator.gave_up:
             return False
+        # A group fails as a whole, even before its other ranks have noticed the death.
+        if self._world.teams.has_dead_sibling(process):
+            return False
         return not any(self._carries_on(other, replica.lineage) for other in self._world.leavers)
 
     def _carries_on(self, other: "Party", lineage: Lineage) -> bool:

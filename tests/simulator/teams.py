@@ -253,6 +253,9 @@ class Teams:
         if replica_id in self._newest:
             self._newest[replica_id].reap()
 
+    def has_dead_sibling(self, party: Party) -> bool:
+        return isinstance(party, GroupRank) and not all(it.is_alive for it in party.team.parties)
+
     def everyone(self) -> list[RankParty]:
         return [party for team in self._newest.values() for party in team.parties if party.is_alive]
 
