@@ -1,4 +1,4 @@
-"""Once its followers have heard that the group has left, a leader does not go on without them."""
+"""A leader and its followers leave the job at the same point of a step."""
 
 from everstep.core.member.leader import Leader
 from everstep.core.member.replica_events import (
@@ -6,6 +6,9 @@ from everstep.core.member.replica_events import (
     Ballot,
     BarrierEnded,
     Build,
+    CollectiveFailed,
+    Compared,
+    Difference,
     FromRank,
     RankDid,
     ReadyToJoin,
@@ -13,7 +16,10 @@ from everstep.core.member.replica_events import (
     StepKey,
     TrainAlone,
     UnitReduced,
+    View,
+    VoteEnded,
 )
+from everstep.core.messages import Tell
 
 NOW = 0.0
 
@@ -57,3 +63,46 @@ def test_it_casts_no_vote_on_a_step_that_the_followers_have_left() -> None:
     leader.receive(AskToLeave(), NOW)
     vote, _ = leader.cast_ballot(ballot)
     assert vote is None
+
+
+def leader_that_has_voted():
+    leader = leader_in_its_first_step()
+    both_report(leader, UnitReduced(leader.quorum.id, 0))
+    ballot = Ballot(reduced_in=leader.quorum.id, contributors=1)
+    follower_reports(leader, ballot)
+    vote, _ = leader.cast_ballot(ballot)
+    assert vote is not None
+    return leader
+
+
+def releases_followers(effects):
+    views = [it.message for it in effects if isinstance(it, Tell) and isinstance(it.message, View)]
+    return any(view.has_left for view in views)
+
+
+def end_of_vote(leader, *, are_equal=True):
+    quorum_id = leader.quorum.id
+    return VoteEnded(quorum_id, True, quorum_id, quorum_id, are_equal=are_equal)
+
+
+def test_the_followers_stay_for_a_vote_that_is_on_its_way() -> None:
+    leader = leader_that_has_voted()
+    assert not releases_followers(leader.receive(AskToLeave(), NOW))
+    assert releases_followers(leader.receive(end_of_vote(leader), NOW))
+    assert leader.step == 1
+
+
+def test_they_leave_once_that_vote_has_failed_and_it_commits_nothing() -> None:
+    leader = leader_that_has_voted()
+    leader.receive(AskToLeave(), NOW)
+    assert releases_followers(leader.receive(CollectiveFailed(leader.quorum.id, None, "cut"), NOW))
+    leader.receive(end_of_vote(leader), NOW)
+    assert leader.step == 0
+
+
+def test_they_leave_if_that_vote_needs_a_comparison_and_it_commits_nothing() -> None:
+    leader = leader_that_has_voted()
+    leader.receive(AskToLeave(), NOW)
+    assert releases_followers(leader.receive(end_of_vote(leader, are_equal=False), NOW))
+    both_report(leader, Compared(leader.quorum.id, Difference.NONE, ""))
+    assert leader.step == 0

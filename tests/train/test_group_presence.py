@@ -7,18 +7,21 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from multiprocessing.connection import Connection
 
 import pytest
+import torch
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 import everstep as es
 from everstep.core.member.replica_events import ReplicaConfig
 from everstep.engine.group_presence import EXIT_GRACE_S, FollowerPresence, make_presence
 from everstep.engine.presence import Presence
+from everstep.engine.rank_exchange import RankExchange
 from everstep.settings.config import GroupSettings, ManagerSettings
 from tests.kit.forks import Forked
+from tests.kit.loop import make_step, wrap
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20.0
@@ -148,3 +151,47 @@ def test_ranks_that_have_left_the_job_finish_their_collectives_until_one_script_
         for end in ends:
             end.result(DEADLINE_S)
     assert not was_interrupted
+
+
+def test_a_leader_that_has_left_begins_no_step_without_its_followers() -> None:
+    with presences() as team, ThreadPoolExecutor(RANKS) as threads:
+        list(threads.map(lambda presence: presence.__enter__(), team))
+        leader = team[0]
+        leader.ask_to_leave(20.0)
+        wait_until(lambda: leader.replica.has_left, DEADLINE_S)
+        try:
+            with pytest.raises(es.GroupDrained):
+                leader.begin_attempt()
+        finally:
+            list(threads.map(lambda presence: presence.__exit__(None, None, None), team))
+
+
+def test_a_rank_that_has_left_waits_for_siblings_that_have_yet_to_make_their_checkpointer() -> None:
+    with presences() as team, ThreadPoolExecutor(RANKS) as threads:
+        list(threads.map(lambda presence: presence.__enter__(), team))
+        early, *late = team
+        early.ask_to_leave(20.0)
+        wait_until(lambda: early.replica.has_left, DEADLINE_S)
+        exchanges = [threads.submit(RankExchange(early).exchange, "folder", b"x")]
+        try:
+            # Within this time the early rank checks several times whether to give up.
+            assert not wait(exchanges, timeout=0.2).done
+            exchanges += [threads.submit(RankExchange(it).exchange, "folder", b"x") for it in late]
+            assert [it.result(DEADLINE_S) for it in exchanges] == [[b"x"] * RANKS] * RANKS
+        finally:
+            list(threads.map(lambda presence: presence.__exit__(None, None, None), team))
+
+
+def test_a_checkpoint_that_is_due_is_begun_before_the_script_is_drained(tmp_path) -> None:
+    """A sibling that has not heard of the drain yet may be in `state_dict()`, a collective."""
+    calls = []
+    with es.Manager() as manager:
+        model, optimizer = wrap(manager, torch.nn.Linear(2, 1))
+        manager.register_state_dict_fn("calls", lambda _: None, lambda: calls.append(1) or {})
+        es.Checkpointer(manager, tmp_path, every_steps=1)
+        make_step(model, optimizer, torch.ones(1, 2))
+        manager.drain()
+        calls.clear()
+        with pytest.raises(es.GroupDrained):
+            manager.start_step()
+        assert calls

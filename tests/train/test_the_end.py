@@ -10,10 +10,12 @@ import everstep as es
 from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import make_step, wrap
 from tests.loops.returns import wait_for_joiner
+from tests.support.waiting import wait_until
 from tests.train.checkpoints.training import saved
 
 X = torch.ones(2, 4)
 DIES_AT = 3
+DEADLINE_S = 30.0
 # So many steps the groups make together after the return, and so many one makes alone after that.
 TOGETHER = 3
 ALONE = 3
@@ -89,6 +91,28 @@ def test_it_ends_after_the_last_checkpoint_and_leaves_the_final_model_to_another
     assert results[victim] == (last_step, False, [last_step])
     assert caplog.text.count(f"saved {tmp_path}") == 1
     assert f"the other groups have finished this job at step {last_step}" in caplog.text
+
+
+def lingers_on_rank_0(manager, group, folder):
+    """Group 0 returns, and leaves first. Rank 0 of group 1 ends only after that, rank 1 before."""
+    rank, _ = manager._engine.group_place()
+    model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
+    es.Checkpointer(manager, folder / "checkpoints", timeout_s=DEADLINE_S)
+    if group == 0 and is_first_life(folder, group, rank):
+        die_soon(model, optimizer)
+    while (result := make_step(model, optimizer, X)).step <= DIES_AT or result.participants < 2:
+        if result.step > DIES_AT:
+            wait_for_joiner(manager)
+    if (group, rank) == (1, 0):
+        replica = manager._engine.presence.replica
+        wait_until(lambda: len(replica.quorum.members) == 1, DEADLINE_S)
+    return result.step
+
+
+@pytest.mark.parametrize("join", ["wait"])
+def test_the_last_checkpoint_is_written_though_the_ranks_end_in_different_quorums(join, tmp_path):
+    steps = run_groups(2, lingers_on_rank_0, tmp_path, on=Processes(ranks=2), join=join)
+    assert (tmp_path / "checkpoints" / f"step-{steps[-1]}" / ".metadata").exists()
 
 
 @pytest.mark.soak

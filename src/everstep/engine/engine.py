@@ -273,7 +273,7 @@ class Engine:
                 self._stepper.recovery.catch_up.close()
             presence.has_finished = has_finished
             try:
-                if has_finished and self._has_returned_members(presence):
+                if has_finished and self._stepper and self._stepper.has_returned_members:
                     # The returned groups stay until this group has left. So write the checkpoint
                     # first: if this group dies while it writes, they still hold the state.
                     with presence.timekeeper.section("checkpoint"):
@@ -288,33 +288,36 @@ class Engine:
             if self._sigterm is not None:
                 self._sigterm.remove()
 
-    def _has_returned_members(self, presence: Presence) -> bool:
-        with presence.changed:
-            quorum = presence.replica.quorum
-        return quorum is not None and any(member.has_returned for member in quorum.members)
-
     def _end_without_error(self, presence: Presence) -> None:
         if self._has_optimizer and not self.has_ever_begun:
             presence.log.warning(
                 "the script ends without a step: its loop got no batch. With drop_last=True a "
                 "dataset that is smaller than a batch yields no batch"
             )
+        if not self._is_torn:
+            self._choose_writer_again(presence)
         self._write_last_checkpoint(presence)
 
-    def _write_last_checkpoint(self, presence: Presence) -> None:
-        """Write the job's last checkpoint, unless it exists or other groups continue the job."""
-        if self._stepper is not None and self._stepper.recovery.is_torn:
-            # This group never got the complete state, so another group writes the last checkpoint.
-            # With None, `end` writes nothing, and only waits for a save that is under way.
-            self.live_state.checkpoints.end(None)
-            return
-        # The group that was to write the checkpoint may have left since the last step. So choose
-        # again: the lowest-ranked group that made that step and is still in the quorum. No new step
-        # has committed here: `step_committed` is called only to pass the choice on.
+    def _choose_writer_again(self, presence: Presence) -> None:
+        """Let the first group that made the last step and is still there write the checkpoint.
+
+        The group that was chosen at that step may have left since. Call this only after leaving the
+        job. Until then the quorum may change, and this group's ranks would choose differently.
+        """
         is_first = self._main_rank.participating_rank(presence) == 0
-        checkpoints = self.live_state.checkpoints
-        checkpoints.step_committed(self._last_step, is_due=False, is_first=is_first)
-        checkpoints.end(None if presence.replica.others_stay else self.live_state.save)
+        # No new step has committed. This call only passes the choice on.
+        self.live_state.checkpoints.step_committed(self._last_step, is_due=False, is_first=is_first)
+
+    def _write_last_checkpoint(self, presence: Presence) -> None:
+        """Write the job's last checkpoint, unless it exists or is another group's to write."""
+        is_left_to_others = self._is_torn or presence.replica.others_stay
+        # With None, `end` writes nothing, and only waits for a save that is under way.
+        self.live_state.checkpoints.end(None if is_left_to_others else self.live_state.save)
+
+    @property
+    def _is_torn(self) -> bool:
+        """Whether this group holds only pieces of the job's state."""
+        return self._stepper is not None and self._stepper.recovery.is_torn
 
     def end_block(self, error: BaseException | None) -> None:
         """Call `end` when the Manager's `with` block ends.

@@ -48,7 +48,7 @@ from everstep.core.messages import Goodbye
 from everstep.core.types import QuorumId, host_and_port, joined
 from everstep.engine.presence import Presence, address_towards
 from everstep.engine.siblings import Siblings
-from everstep.errors import ConfigError, GroupFailed
+from everstep.errors import ConfigError, GroupDrained, GroupFailed
 from everstep.link.group_channel import GroupClient, GroupServer
 from everstep.link.local_lighthouses import token_for
 from everstep.settings.config import ManagerSettings
@@ -301,6 +301,9 @@ class LeaderPresence(RankPresence):
 
     def begin_attempt(self) -> Beginning:
         with self.changed:
+            # The followers may have heard of the departure already, and will not begin the attempt.
+            if self.leader.has_left:
+                raise GroupDrained
             self.run(lambda _: self.leader.begin_attempt())
             return self.leader.beginning()
 

@@ -41,7 +41,7 @@ class RankExchange:
             """Give up or warn if it is time to. `gather` calls this periodically while it waits."""
             nonlocal has_warned
             with presence.changed:
-                if presence.replica.has_left:
+                if presence.replica.has_left and presence.replica.has_some_script_ended:
                     raise GroupDrained
                 if presence.replica.evictions != evictions:
                     raise _Interrupted

@@ -154,6 +154,9 @@ class Stepper:
         self._attempt = _Attempt()
 
         self.has_ever_begun = False
+        # Whether the quorum had groups that have returned after a failure, when the last attempt
+        # ended. All ranks of this group agree on it.
+        self.has_returned_members = False
         # Whether `reduce_optional` may be used. It becomes False for good if the members' scripts
         # turn out to ask for optional reductions at different points.
         self.makes_optional = True
@@ -205,6 +208,10 @@ class Stepper:
         """
         if self._begun is not None:
             return False
+        # This comes first because `state_dict()` may be a collective, and the group's ranks do not
+        # all hear at the same moment that the group has left.
+        if not self.postpones_checkpoint:
+            self.recovery.save_if_due()
         replica = self._replica
         with self._presence.changed:
             if self._presence.is_leave_requested or (
@@ -213,8 +220,6 @@ class Stepper:
                 raise GroupDrained
         if not self.has_ever_begun:
             self._prepare_to_join()
-        if not self.postpones_checkpoint:
-            self.recovery.save_if_due()
         # The machine asks for Reduce only once this rank is settled.
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
         self._begun = self._presence.begin_attempt()
@@ -657,11 +662,21 @@ class Stepper:
             # The joiners wait only until this member has settled in the quorum that includes them.
             lets_in = replica.lets_in and not replica.is_settled
             is_state_requested = replica.is_state_requested
+            members = () if replica.quorum is None else replica.quorum.members
         is_committed = not is_evicted and step == attempt_id.step + 1
         why = "" if is_committed else self._abort_reason(is_evicted)
         saves = is_committed and self.recovery.checkpoints.is_due(step)
-        own_outcome = Outcome(is_committed, step, why, saves, lets_in, is_state_requested)
+        own_outcome = Outcome(
+            committed=is_committed,
+            step=step,
+            why=why,
+            saves=saves,
+            lets_in=lets_in,
+            is_asked=is_state_requested,
+            has_returned_members=any(member.has_returned for member in members),
+        )
         outcome = self._presence.agree_on_outcome(own_outcome)
+        self.has_returned_members = outcome.has_returned_members
         self.along.step_ended(outcome)
         if outcome.committed:
             self.recovery.steps_committed += 1

@@ -152,7 +152,13 @@ class Leader(Replica):
         vote may yet commit the step, so the followers must stay until it has ended.
         """
         has_own_script_ended = LEADER_RANK in self._reports[Leave]
-        return has_own_script_ended or (self.has_left and self.phase is not Phase.VOTING)
+        return has_own_script_ended or (self.has_left and not self._is_vote_on_its_way)
+
+    @property
+    def _is_vote_on_its_way(self) -> bool:
+        """Whether the group has cast a vote that has neither ended nor failed."""
+        has_failed = self.is_frozen or self.is_in_doubt
+        return self.phase is Phase.VOTING and not has_failed and not self._is_comparing
 
     def next_move(self, *, at_vote: bool = False) -> Move:
         """Return the next move. Once this rank has done its part, it waits for the others."""
@@ -260,7 +266,7 @@ class Leader(Replica):
                 return is_current and unit == self.units and may_count
             case Compared(quorum_id):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
-                return is_current and self._is_comparing
+                return is_current and self._is_comparing and not self.has_left
             case Ballot():
                 return key == self._step_key
         return True

@@ -329,7 +329,7 @@ class Replica(ReplicaState):
 
     def _grant(self, grant: Grant) -> list[Effect]:
         """End the freeze: apply the Grant's action to the step, and enter the new quorum (L2)."""
-        is_awaited = self.is_frozen and grant.round == self.round
+        is_awaited = self.is_frozen and grant.round == self.round and not self.has_left
         if not is_awaited or self.quorum is None or grant.quorum_id <= self.quorum.id:
             return []
         next_quorum = self._resolve(grant.quorum_id, grant.members)
@@ -864,7 +864,10 @@ class Replica(ReplicaState):
         """Report the failure, and stay in doubt until the lighthouse decides (T5)."""
         if self.quorum is None or event.quorum_id != self.quorum.id:
             return []
-        if self.has_left or self.is_frozen:
+        if self.has_left:
+            # The lighthouse decides nothing more for this member, so it stays frozen.
+            self.is_frozen = True
+        if self.is_frozen:
             return []
         # While this deadline is set, `is_in_doubt` is True.
         self._resend_failure_at = now + FAILED_AGAIN_S

@@ -401,6 +401,8 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     lets_in: bool = False
     # A group that has not joined yet wants to read this group's state.
     is_asked: bool = False
+    # Some group of the quorum has returned after a failure.
+    has_returned_members: bool = False
 
     @property
     def has_lost_state(self) -> bool:

@@ -609,8 +609,10 @@ class ReplicaState:
     def _abort_collectives(self) -> list[Effect]:
         """Return the effect that aborts the collectives of a member that leaves the job.
 
-        Its training thread may be waiting in a collective that has no timeout.
+        Its training thread may be waiting in a collective that has no timeout. The member also
+        freezes, so that a result that has just come in changes nothing.
         """
+        self.is_frozen = True
         return [Sever(self.quorum.id)] if self.quorum is not None else []
 
     def _enter(self, quorum: Quorum) -> None:
