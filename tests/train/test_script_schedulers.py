@@ -4,10 +4,10 @@ import gc
 
 import pytest
 import torch
-from torch.optim.lr_scheduler import ExponentialLR
+from torch.optim.lr_scheduler import ExponentialLR, LRScheduler
 
 import everstep as es
-from tests.kit.loop import assert_same_weights, wrap
+from tests.kit.loop import assert_same_weights, make_step, wrap
 from tests.train.returns import with_a_return
 
 
@@ -99,3 +99,96 @@ def test_a_scheduler_is_resumed_though_the_script_has_frozen_the_garbage_collect
         assert [three_steps(), three_steps()] == [3, 6]
     finally:
         gc.unfreeze()
+
+
+class WarmUp(LRScheduler):
+    """Holds the scheduler that follows it, as PyPI's warmup-scheduler does."""
+
+    def __init__(self, optimizer):
+        self.after = ExponentialLR(optimizer, 0.5)
+        super().__init__(optimizer)
+
+    def step(self):
+        self.last_epoch += 1
+        if self.last_epoch > 1:
+            self.after.step()
+
+
+class FromTable(LRScheduler):
+    def __init__(self, optimizer):
+        self.table = torch.linspace(0.1, 0.01, 10)
+        super().__init__(optimizer)
+
+    def get_lr(self):
+        return [float(self.table[self.last_epoch])]
+
+
+class AroundSGD(torch.optim.Optimizer):
+    """Shares the parameter groups of the optimizer within it, as timm's Lookahead does."""
+
+    def __init__(self, parameters, lr):
+        self.base = torch.optim.SGD(parameters, lr=lr)
+        super().__init__(self.base.param_groups, self.base.defaults)
+        self.param_groups = self.base.param_groups
+
+    def step(self, closure=None):
+        return self.base.step(closure)
+
+    def load_state_dict(self, state):
+        self.base.load_state_dict(state)
+        self.param_groups = self.base.param_groups
+
+
+def halving(optimizer):
+    return ExponentialLR(optimizer, 0.5)
+
+
+def sgd_with_a_tensor(parameters, lr):
+    return torch.optim.SGD(parameters, lr=torch.tensor(lr))
+
+
+@pytest.mark.parametrize(
+    ("make_optimizer", "make_scheduler"),
+    [
+        (torch.optim.SGD, WarmUp),
+        (torch.optim.SGD, FromTable),
+        (AroundSGD, halving),
+        (sgd_with_a_tensor, halving),
+    ],
+)
+def test_through_aborts_and_a_resume_the_weights_are_those_of_plain_torch(
+    make_optimizer, make_scheduler, tmp_path
+):
+    def setup():
+        torch.manual_seed(0)
+        net = torch.nn.Linear(1, 1)
+        inner = make_optimizer(net.parameters(), lr=0.1)
+        return net, inner, make_scheduler(inner)
+
+    expected, inner, scheduler = setup()
+    for _ in range(6):
+        make_step(expected, inner, torch.ones(1, 1))
+        scheduler.step()
+
+    for _start in range(2):
+        with es.Manager() as manager:
+            net, inner, scheduler = setup()
+            model, optimizer = wrap(manager, net, inner)
+            es.Checkpointer(manager, tmp_path)
+            for is_good in (True, True, False, True):
+                manager.start_step()
+                if not is_good:
+                    manager.report_error(ValueError("a bad batch"))
+                make_step(model, optimizer, torch.ones(1, 1))
+                scheduler.step()
+    assert_same_weights([expected.state_dict(), net.state_dict()])
+
+
+def test_a_learning_rate_that_the_script_holds_as_a_tensor_still_acts_after_a_resume(tmp_path):
+    for _start in range(2):
+        with es.Manager() as manager:
+            net, lr = torch.nn.Linear(1, 1), torch.tensor(0.1)
+            model, optimizer = wrap(manager, net, torch.optim.SGD(net.parameters(), lr=lr))
+            es.Checkpointer(manager, tmp_path)
+            make_step(model, optimizer, torch.ones(1, 1))
+    assert optimizer.param_groups[0]["lr"] is lr

@@ -282,7 +282,7 @@ class WatchedParameters:
             first_change = first_change or f"{key}={before[at]} of {name!r} ({after[at]} there)"
             if isinstance(group[key], Tensor):
                 group[key].fill_(after[0])
-            elif isinstance(group[key], tuple | list):
+            elif isinstance(group[key], Sequence):
                 group[key] = tuple(after)
             else:
                 group[key] = after[0]
@@ -453,7 +453,7 @@ def _numbers_in(setting: Any) -> list[float]:
 
     A tensor on a device yields none, since reading it would wait for the device.
     """
-    if isinstance(setting, tuple | list):
+    if isinstance(setting, Sequence) and not isinstance(setting, str):
         return [number for part in setting for number in _numbers_in(part)]
     is_on_device = isinstance(setting, Tensor) and setting.device.type != "cpu"
     return [] if setting is None or is_on_device else [float(setting)]

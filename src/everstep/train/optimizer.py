@@ -22,7 +22,7 @@ from everstep.train.edited_settings import EditedSettings, settings_of
 from everstep.train.fed_parameters import FedParameters
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer_checks import check_optimizer, check_schedulers
-from everstep.train.optimizer_state import load_state_of, name_of, state_of
+from everstep.train.optimizer_state import load_state_of, name_of, state_of, update_group
 from everstep.train.script_schedulers import ScriptSchedulers
 
 # `step()` advances the schedulers that were passed as `schedulers=`. A script that advances them
@@ -284,8 +284,9 @@ class Optimizer(torch.optim.Optimizer):
         groups = self._optimizer.param_groups
         load_state_of(self._optimizer, optimizer_state)
         for group, loaded in zip(groups, self._optimizer.param_groups, strict=True):
-            group.update(loaded)
-        self._optimizer.param_groups = groups
+            update_group(group, loaded)
+        # The list is changed in place, since an optimizer within this one may share it.
+        self._optimizer.param_groups[:] = groups
 
         # Load the values of the `_unregistered_parameters`.
         parameters = list(self._parameters())

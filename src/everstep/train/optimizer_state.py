@@ -23,6 +23,20 @@ def name_of(optimizer: Any) -> str:
     return f"{name} over {optimizer.world_size} ranks" if is_zero_redundancy(optimizer) else name
 
 
+def update_group(group: dict[str, Any], values: Mapping[str, Any]) -> None:
+    """Set these entries of a parameter group. A tensor, such as `lr`, gets its value in place.
+
+    The script, or a captured CUDA graph, may hold that tensor.
+    """
+    for name, value in values.items():
+        old: Any = group.get(name)
+        are_tensors = isinstance(old, torch.Tensor) and isinstance(value, torch.Tensor)
+        if are_tensors and (old.shape, old.dtype) == (value.shape, value.dtype):
+            old.detach().copy_(value)
+        else:
+            group[name] = value
+
+
 def state_of(optimizer: Any) -> dict[str, Any]:
     if is_zero_redundancy(optimizer):
         # `optim` is the inner optimizer, which has this rank's part. A scheduler changes settings

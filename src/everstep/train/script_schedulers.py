@@ -23,6 +23,8 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
+from everstep.train.optimizer_state import update_group
+
 # `ScriptSchedulers.load_state_dict` matches saved states to schedulers by their attributes. It
 # ignores these two attributes, which only say how far a scheduler has come.
 _STEP_COUNTERS = ("last_epoch", "_step_count")
@@ -100,21 +102,22 @@ class ScriptSchedulers:
         """Return the pace. It is per step if a scheduler has moved since a commit's snapshot."""
         if self._snapshot is None or not self._snapshot.is_committed:
             return self._pace
-        return _Pace(is_per_step=self._states() != self._snapshot.states, is_guess=False)
+        has_moved = not _are_equal(self._states(), self._snapshot.states)
+        return _Pace(is_per_step=has_moved, is_guess=False)
 
     def undo_aborted_step(self) -> None:
         """If the last step has aborted, undo the `scheduler.step()` that has followed it."""
         if self._snapshot is None or self._snapshot.is_committed:
             return
         # If no scheduler has moved, a changed `lr` was set by the script directly, and must stay.
-        if self._states() == self._snapshot.states:
+        if _are_equal(self._states(), self._snapshot.states):
             return
         for scheduler, state in zip(self.find().values(), self._snapshot.states, strict=True):
             scheduler.load_state_dict(copy.deepcopy(state))
         groups = self._optimizers[0].param_groups
         # The lengths differ if the script has added a parameter group since the snapshot.
         for group, settings in zip(groups, self._snapshot.settings, strict=False):
-            group.update(settings)
+            update_group(group, settings)
 
     def step_decided(self, is_committed: bool) -> None:
         """Take a snapshot if `before_step` will need one."""
@@ -127,7 +130,7 @@ class ScriptSchedulers:
             self._snapshot = _Snapshot(self._states(), settings, is_committed)
 
     def _states(self) -> list[Any]:
-        return [copy.deepcopy(scheduler.state_dict()) for scheduler in self.find().values()]
+        return [copy.deepcopy(_state_of(scheduler)) for scheduler in self.find().values()]
 
     def pace_state(self) -> dict[str, bool]:
         """Return how often the script steps the schedulers, for a joiner or a checkpoint."""
@@ -141,7 +144,7 @@ class ScriptSchedulers:
 
     def state_dict(self) -> dict[str, Any]:
         self.undo_aborted_step()
-        return {name: scheduler.state_dict() for name, scheduler in self.find().items()}
+        return {name: _state_of(scheduler) for name, scheduler in self.find().items()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Give each scheduler its state.
@@ -161,6 +164,29 @@ class ScriptSchedulers:
             best = max(scores, key=scores.__getitem__)
             scheduler.load_state_dict(unclaimed.pop(best))
         self._snapshot = None
+
+
+def _state_of(scheduler: Any) -> dict[str, Any]:
+    """Return the scheduler's state, without any scheduler or optimizer that it merely holds.
+
+    A warm-up may hold the scheduler that follows it. That one is found and saved by itself.
+    """
+    return {
+        name: value
+        for name, value in scheduler.state_dict().items()
+        if not isinstance(value, LRScheduler | torch.optim.Optimizer)
+    }
+
+
+def _are_equal(one: Any, other: Any) -> bool:
+    """Compare two states. Unlike `==`, this copes with tensors and arrays in them."""
+    if isinstance(one, dict) and isinstance(other, dict):
+        return one.keys() == other.keys() and all(_are_equal(one[key], other[key]) for key in one)
+    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
+        return len(one) == len(other) and all(map(_are_equal, one, other))
+    if hasattr(one, "shape") and type(one) is type(other):
+        return one.shape == other.shape and bool((one == other).all())
+    return type(one) is type(other) and bool(one == other)
 
 
 def _class_and_lambda_lines(scheduler: Any) -> tuple[str, list[int]]:
@@ -224,4 +250,9 @@ def _schedulers_of(optimizers: tuple[torch.optim.Optimizer, ...]) -> list[Any]:
 
 
 def _copy_of_settings(group: dict[str, Any]) -> dict[str, Any]:
-    return {name: copy.copy(value) for name, value in group.items() if name != "params"}
+    # `copy.copy` of a tensor would share its memory, into which a scheduler writes the next `lr`.
+    return {
+        name: value.detach().clone() if isinstance(value, torch.Tensor) else copy.copy(value)
+        for name, value in group.items()
+        if name != "params"
+    }
