@@ -106,3 +106,12 @@ def test_they_leave_if_that_vote_needs_a_comparison_and_it_commits_nothing() -> 
     assert releases_followers(leader.receive(end_of_vote(leader, are_equal=False), NOW))
     both_report(leader, Compared(leader.quorum.id, Difference.NONE, ""))
     assert leader.step == 0
+
+
+def test_weights_that_the_last_comparison_finds_wrong_are_dropped_even_after_leaving() -> None:
+    """Otherwise they would become the job's last checkpoint."""
+    leader = leader_that_has_voted()
+    leader.receive(end_of_vote(leader, are_equal=False), NOW)
+    leader.receive(AskToLeave(), NOW)
+    both_report(leader, Compared(leader.quorum.id, Difference.HERE, "they differ"))
+    assert leader.lineage is None

@@ -7,11 +7,12 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 import everstep as es
@@ -21,6 +22,7 @@ from everstep.engine.presence import Presence
 from everstep.engine.rank_exchange import RankExchange
 from everstep.settings.config import GroupSettings, ManagerSettings
 from tests.kit.forks import Forked
+from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import make_step, wrap
 from tests.support.waiting import wait_until
 
@@ -166,32 +168,35 @@ def test_a_leader_that_has_left_begins_no_step_without_its_followers() -> None:
             list(threads.map(lambda presence: presence.__exit__(None, None, None), team))
 
 
-def test_a_rank_that_has_left_waits_for_siblings_that_have_yet_to_make_their_checkpointer() -> None:
+def test_ranks_that_make_their_checkpointer_after_a_sibling_was_drained_are_drained_too() -> None:
     with presences() as team, ThreadPoolExecutor(RANKS) as threads:
         list(threads.map(lambda presence: presence.__enter__(), team))
-        early, *late = team
-        early.ask_to_leave(20.0)
-        wait_until(lambda: early.replica.has_left, DEADLINE_S)
-        exchanges = [threads.submit(RankExchange(early).exchange, "folder", b"x")]
+        team[0].ask_to_leave(20.0)
+        wait_until(lambda: all(presence.replica.has_left for presence in team), DEADLINE_S)
         try:
-            # Within this time the early rank checks several times whether to give up.
-            assert not wait(exchanges, timeout=0.2).done
-            exchanges += [threads.submit(RankExchange(it).exchange, "folder", b"x") for it in late]
-            assert [it.result(DEADLINE_S) for it in exchanges] == [[b"x"] * RANKS] * RANKS
+            for presence in team[:2]:
+                with pytest.raises(es.GroupDrained):
+                    RankExchange(presence).exchange("folder", b"x")
         finally:
             list(threads.map(lambda presence: presence.__exit__(None, None, None), team))
 
 
-def test_a_checkpoint_that_is_due_is_begun_before_the_script_is_drained(tmp_path) -> None:
-    """A sibling that has not heard of the drain yet may be in `state_dict()`, a collective."""
+def is_saved_before_the_drain(manager, _group, folder):
     calls = []
-    with es.Manager() as manager:
-        model, optimizer = wrap(manager, torch.nn.Linear(2, 1))
-        manager.register_state_dict_fn("calls", lambda _: None, lambda: calls.append(1) or {})
-        es.Checkpointer(manager, tmp_path, every_steps=1)
-        make_step(model, optimizer, torch.ones(1, 2))
-        manager.drain()
-        calls.clear()
-        with pytest.raises(es.GroupDrained):
-            manager.start_step()
-        assert calls
+    model, optimizer = wrap(manager, torch.nn.Linear(2, 1))
+    manager.register_state_dict_fn("calls", lambda _: None, lambda: calls.append(1) or {})
+    es.Checkpointer(manager, folder, every_steps=1)
+    make_step(model, optimizer, torch.ones(1, 2))
+    dist.barrier()
+    manager.drain()
+    wait_until(lambda: manager._engine.has_been_drained(), DEADLINE_S)
+    calls.clear()
+    with pytest.raises(es.GroupDrained):
+        manager.start_step()
+    return bool(calls)
+
+
+def test_ranks_without_a_lighthouse_begin_a_due_checkpoint_before_they_are_drained(tmp_path):
+    """A sibling that has not heard of the drain yet may be in `state_dict()`, a collective."""
+    on = Processes(ranks=2, has_process_group=True)
+    assert run_groups(0, is_saved_before_the_drain, tmp_path, on=on) == [True, True]

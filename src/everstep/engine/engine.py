@@ -276,6 +276,8 @@ class Engine:
                 if has_finished and self._stepper and self._stepper.has_returned_members:
                     # The returned groups stay until this group has left. So write the checkpoint
                     # first: if this group dies while it writes, they still hold the state.
+                    if presence.group_size == 1:
+                        self._choose_writer_again(presence)
                     with presence.timekeeper.section("checkpoint"):
                         self._write_last_checkpoint(presence)
             finally:
@@ -294,16 +296,17 @@ class Engine:
                 "the script ends without a step: its loop got no batch. With drop_last=True a "
                 "dataset that is smaller than a batch yields no batch"
             )
-        if not self._is_torn:
-            self._choose_writer_again(presence)
+        self._choose_writer_again(presence)
         self._write_last_checkpoint(presence)
 
     def _choose_writer_again(self, presence: Presence) -> None:
         """Let the first group that made the last step and is still there write the checkpoint.
 
-        The group that was chosen at that step may have left since. Call this only after leaving the
-        job. Until then the quorum may change, and this group's ranks would choose differently.
+        The group that was chosen at that step may have left since. A group of several ranks must
+        leave the job first. Until then the quorum may change, and its ranks could disagree.
         """
+        if self._is_torn:
+            return
         is_first = self._main_rank.participating_rank(presence) == 0
         # No new step has committed. This call only passes the choice on.
         self.live_state.checkpoints.step_committed(self._last_step, is_due=False, is_first=is_first)

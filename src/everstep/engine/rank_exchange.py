@@ -41,7 +41,7 @@ class RankExchange:
             """Give up or warn if it is time to. `gather` calls this periodically while it waits."""
             nonlocal has_warned
             with presence.changed:
-                if presence.replica.has_left and presence.replica.has_some_script_ended:
+                if presence.replica.has_left:
                     raise GroupDrained
                 if presence.replica.evictions != evictions:
                     raise _Interrupted
@@ -61,6 +61,12 @@ class RankExchange:
             return presence.siblings.gather(value, check_wait, name=name)
         except _Interrupted:
             raise StepInterrupted("this group has lost its place in the job") from None
+        except GroupFailed:
+            # A sibling that has raised GroupDrained here looks lost to the ranks that come later.
+            presence.check()
+            if presence.replica.has_left:
+                raise GroupDrained from None
+            raise
 
 
 class _Interrupted(Exception):

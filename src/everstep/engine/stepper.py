@@ -208,11 +208,11 @@ class Stepper:
         """
         if self._begun is not None:
             return False
-        # This comes first because `state_dict()` may be a collective, and the group's ranks do not
-        # all hear at the same moment that the group has left.
-        if not self.postpones_checkpoint:
-            self.recovery.save_if_due()
         replica = self._replica
+        if self._presence.group_size > 1 and not replica.lighthouse:
+            # Such a group leaves at any moment, not with a vote. A sibling that has not heard of it
+            # yet may be saving, and would wait for this rank if `state_dict()` is a collective.
+            self._save_if_due()
         with self._presence.changed:
             if self._presence.is_leave_requested or (
                 replica.has_left and not replica.has_leader_begun
@@ -220,11 +220,16 @@ class Stepper:
                 raise GroupDrained
         if not self.has_ever_begun:
             self._prepare_to_join()
+        self._save_if_due()
         # The machine asks for Reduce only once this rank is settled.
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
         self._begun = self._presence.begin_attempt()
         self.along.step_begun(self._begun)
         return True
+
+    def _save_if_due(self) -> None:
+        if not self.postpones_checkpoint:
+            self.recovery.save_if_due()
 
     def _prepare_to_join(self) -> None:
         """Fetch a running job's weights if needed, while the others train on. Then ask to join."""

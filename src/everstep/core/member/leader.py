@@ -37,6 +37,7 @@ from everstep.core.member.replica_events import (
     Compare,
     Compared,
     Decided,
+    Difference,
     FromRank,
     Leave,
     LinkUp,
@@ -160,6 +161,12 @@ class Leader(Replica):
         has_failed = self.is_frozen or self.is_in_doubt
         return self.phase is Phase.VOTING and not has_failed and not self._is_comparing
 
+    @property
+    def _may_take_grant(self) -> bool:
+        # The followers no longer listen once all have left. Every rank must end with the same
+        # quorum, because it decides which group writes the last checkpoint.
+        return super()._may_take_grant and not self.has_everyone_left
+
     def next_move(self, *, at_vote: bool = False) -> Move:
         """Return the next move. Once this rank has done its part, it waits for the others."""
         move = super().next_move(at_vote=at_vote)
@@ -266,7 +273,7 @@ class Leader(Replica):
                 return is_current and unit == self.units and may_count
             case Compared(quorum_id):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
-                return is_current and self._is_comparing and not self.has_left
+                return is_current and self._is_comparing
             case Ballot():
                 return key == self._step_key
         return True
@@ -296,7 +303,11 @@ class Leader(Replica):
                 reports.clear()
                 return super().receive(event, now)
             case Compared():
-                return super().receive(_worst_difference(reports), now)
+                worst = _worst_difference(reports)
+                if self.has_left and worst.difference is Difference.NONE:
+                    # The scripts have left the step, so it must not commit.
+                    return []
+                return super().receive(worst, now)
             case Leave():
                 has_finished = all(report.has_finished for report in reports.values())
                 leave = Leave(reports[LEADER_RANK].reason, has_finished)

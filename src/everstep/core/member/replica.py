@@ -329,7 +329,7 @@ class Replica(ReplicaState):
 
     def _grant(self, grant: Grant) -> list[Effect]:
         """End the freeze: apply the Grant's action to the step, and enter the new quorum (L2)."""
-        is_awaited = self.is_frozen and grant.round == self.round and not self.has_left
+        is_awaited = self.is_frozen and grant.round == self.round and self._may_take_grant
         if not is_awaited or self.quorum is None or grant.quorum_id <= self.quorum.id:
             return []
         next_quorum = self._resolve(grant.quorum_id, grant.members)
@@ -357,6 +357,11 @@ class Replica(ReplicaState):
             "action": action_name,
         }
         return [RoundDecided("granted", fields)]
+
+    @property
+    def _may_take_grant(self) -> bool:
+        # A script that has left during its vote makes no update, so the step must not commit.
+        return not (self.has_left and self.phase is Phase.VOTING)
 
     def _apply_action(self, grant: Grant) -> str:
         """Commit, abort or go on with the step. Return the name of that action, for the log.
