@@ -64,7 +64,7 @@ def test_a_group_that_nobody_starts_again_is_missing_and_its_row_says_what_to_do
     assert (shown["state"], shown["training"], shown["wanted"]) == ("training", 1, 2)
     lost = shown["groups"][1]
     assert (lost["state"], lost["why"], lost["since"]) == ("failed", "link-closed", 97.0)
-    assert "run the command that started it again" in lost["next"]
+    assert "repeat the command that started it" in lost["next"]
 
 
 def test_why_puts_its_own_way_to_the_lighthouse_into_the_command_and_nowhere_else() -> None:

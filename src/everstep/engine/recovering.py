@@ -80,7 +80,8 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
 
     claim: Claim
     group_size: int = 1
-    # The address at which this rank serves its live state. Rank 0's address is in the Quorum.
+    # The address at which this rank serves its live state. The Quorum lists only the address of
+    # each group's leader, so a follower tells its own here. A leader leaves this empty.
     recovery: str = ""
     # The name of its recovery transport, which must be the same on all members.
     transport: str = "http"
@@ -147,9 +148,9 @@ class Recovery:
         # begin with it. The state is torn once a fetch has written into this rank's own tensors, or
         # a partial member has loaded its unproven state. It stays so until it is whole again.
         self._is_torn = False
-        # The machine's `evictions` counts how often the group has lost its state. This was the
-        # count when this rank last got a state to train with, or None if it never has. That state
-        # is valid as long as the two counts are equal.
+        # This tells whether the state that this rank last got is still valid. It is the value that
+        # the machine's `evictions` had then, or None if this rank has never got a state. The
+        # machine adds 1 to `evictions` whenever the group loses its state.
         self._evictions_at_load: int | None = None
         # The step of the state that the script has made, or loaded by itself.
         self._scripts_step = presence.replica.config.start_step
@@ -409,12 +410,20 @@ class Recovery:
                 summary = f"step={plan.lineage.step} to={names} bytes={snapshot.total_bytes}"
                 presence.log.debug("offering %s snapshot_ms=%.1f", summary, _ms_since(started_at))
                 started_at = time.monotonic()
-            with presence.changed:
-                # Have the coming wait counted as time that was lost to joiners.
-                presence.timekeeper.book(presence.replica.next_move())
+            self._book_wait_for_joiners()
             self._wait_in_transfer_barrier()
         if summary:
             presence.log.debug("sent %s send_ms=%.1f", summary, _ms_since(started_at))
+
+    def _book_wait_for_joiners(self) -> None:
+        """Have the time from now on counted as waiting for joiners.
+
+        `book` lets the machine choose what the time counts as. The machine chooses waiting because
+        its plan has joiners.
+        """
+        presence = self._presence
+        with presence.changed:
+            presence.timekeeper.book(presence.replica.next_move())
 
     def _snapshot(self, plan: RecoveryPlan, joiner: int) -> Snapshot:
         """Return the snapshot to lend.

@@ -159,33 +159,16 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
     # This node's number comes from a scheduler such as Slurm, unless --node-rank gives it.
     placement = scheduled(machine.environ)
     if options.is_given("node_rank"):
-        placement = NodePlacement(number=options.node_rank, is_default_rank=True)
+        placement = NodePlacement(number=options.node_rank, is_meant_as_rank=True)
     meeting = where_to_meet(options, placement.number, machine)
     groups = group_ids(options, placement, meeting, machine.hostname)
-    workers_per_group = _workers_per_group(options, len(groups), machine)
-    host = options.local_addr or machine.hostname
-    spec = conf.spec(
-        node_id=f"{host}_{machine.pid}",
-        nonce="",
-        nodes=options.nnodes,
-        placement=placement_in_group(options, placement, groups, conf.ranks),
-    )
+    node = _node_spec(options, conf, placement, groups, machine)
     policy = _restart_policy(options, groups)
     run_as = _run_as(options)
     python = spelling.path(spelling.variable(machine.environ, "PYTHON_EXEC")) or machine.python
-    scheduler_fixes_ranks = spec.ranks is RankPolicy.INFRASTRUCTURE
-    # Whether the lighthouse may send this node to another group that lacks a node.
-    any_group = may_change_group(options, placement, groups) and not scheduler_fixes_ranks
+    min_healthy = options.min_nodes if policy is RestartPolicyName.MIN_HEALTHY else 0
     node = msgspec.structs.replace(
-        spec,
-        machine=options.node_name or conf.node_id or host,
-        max_restarts=_max_restarts(options),
-        role=options.role,
-        local_world_size=workers_per_group,
-        any_group=any_group,
-        groups_to_choose_from=groups_to_choose_from(options, placement, groups),
-        min_healthy=options.min_nodes if policy is RestartPolicyName.MIN_HEALTHY else 0,
-        failures_max=options.max_node_failures,
+        node, max_restarts=_max_restarts(options), min_healthy=min_healthy
     )
     can_use_standbys = run_as is not RunAs.COMMAND and python == machine.python
     return JobSettings(
@@ -213,6 +196,38 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
         shutdown_timeout_s=_shutdown_timeout(options, machine.environ),
         monitor=monitor_settings(options),
         notify=receiver.receiver(options.notify or "", options.named("notify")),
+    )
+
+
+def _node_spec(
+    options: ParsedOptions,
+    conf: RendezvousConf,
+    placement: NodePlacement,
+    groups: tuple[str, ...],
+    machine: Machine,
+) -> NodeSpec:
+    """Return what this node tells the lighthouse about itself, without the fields on restarts."""
+    workers_per_group = _workers_per_group(options, len(groups), machine)
+    host = options.local_addr or machine.hostname
+    node = conf.spec(
+        # This default names the agent's process, so the next agent on this machine has another id.
+        node_id=f"{host}_{machine.pid}",
+        nonce="",
+        nodes=options.nnodes,
+        placement=placement_in_group(options, placement, groups, conf.ranks),
+    )
+    scheduler_fixes_ranks = node.ranks is RankPolicy.INFRASTRUCTURE
+    # Whether the lighthouse may send this node to another group that lacks a node.
+    any_group = may_change_group(options, placement, groups) and not scheduler_fixes_ranks
+    return msgspec.structs.replace(
+        node,
+        # The lighthouse excludes a bad machine by this name, so the name contains no pid.
+        machine=options.node_name or conf.node_id or host,
+        role=options.role,
+        local_world_size=workers_per_group,
+        any_group=any_group,
+        groups_to_choose_from=groups_to_choose_from(options, placement, groups),
+        failures_max=options.max_node_failures,
     )
 
 

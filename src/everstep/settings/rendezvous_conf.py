@@ -115,7 +115,7 @@ class NodePlacement:
     # The number of nodes that the scheduler has started, spares included, or 0 if unknown.
     nodes_started: int = 0
     # Whether `number` is used as the node's rank when `--rdzv-conf ranks` is not given.
-    is_default_rank: bool = False
+    is_meant_as_rank: bool = False
     slurm_job_id: str = ""
 
 
@@ -134,7 +134,7 @@ def scheduled(environ: Mapping[str, str]) -> NodePlacement:
             return NodePlacement(
                 number=number,
                 nodes_started=slurm.tasks,
-                is_default_rank=True,
+                is_meant_as_rank=True,
                 slurm_job_id=slurm.job,
             )
         return NodePlacement(number=number)
@@ -151,7 +151,7 @@ def _rank_policy(name: str, node: NodePlacement, nodes_max: int) -> RankPolicy:
     if not name:
         has_valid_rank = node.number is not None and node.number < nodes_max
         has_spares = node.nodes_started > nodes_max
-        if node.is_default_rank and has_valid_rank and not has_spares:
+        if node.is_meant_as_rank and has_valid_rank and not has_spares:
             return RankPolicy.INFRASTRUCTURE
         return RankPolicy.PREVIOUS
     if name not in [*RankPolicy]:

@@ -69,6 +69,8 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
             faults.append(f"{name} has lost {cost.steps_lost} steps")
         elif has_lost_all_steps and failure.has_checkpoint:
             faults.append(f"after {name} the job began at step 0, and not at a checkpoint")
+    # Each cost covers the time from its failure until the next failure, or until the run's end. So
+    # only the time before the first failure is in no cost.
     lost = sum(cost.steps_lost for cost in costs)
     if unexplained := steps_lost(history.heads) - lost:
         faults.append(f"{unexplained} steps were lost before the first failure")
@@ -173,8 +175,10 @@ def no_leak(usages: list[Usage]) -> Finding:
         first = measurements[0]
         # The role is "worker" or "launcher". It changes only if a node has reused the pid.
         role = measurements[-1].role
-        # Compare with all processes that began in this role. The fallback is for a reused pid.
-        baselines = [usage for usage in first_of_each if usage.role == role] or [first]
+        baselines = [usage for usage in first_of_each if usage.role == role]
+        if not baselines:
+            # A reused pid has changed its role, and no other pid was first measured in that role.
+            baselines = [first]
         # Take the lower of the last two measurements, so that a brief peak is not a leak.
         megabytes = min(usage.megabytes for usage in measurements[-2:])
         descriptors = min(usage.descriptors for usage in measurements[-2:])

@@ -78,8 +78,9 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: OrderedSet[MemberId] = OrderedSet()
-        # A restarted group whose loop is `for step in range(n)` counts from 0 again, so it may run
-        # past the job's last step (`may_overrun`). These are the waiting members without that risk.
+        # The members whose waiting proves that the training is not over (see `limit_of`). The wait
+        # of a restarted group proves nothing if its loop counts from 0 again (`may_overrun`): that
+        # group may be waiting in a step after the job's last.
         self._waiting_before_end: OrderedSet[MemberId] = OrderedSet()
         self._last_wait_began_at = 0.0
         # How long each member's last transfer of the state from other members took.

@@ -50,8 +50,11 @@ def missed_groups(state: JobState, now: float) -> dict[str, float]:
             continue
         if _has_started_anew(state, member):
             continue
-        # Another member has the state, and the round does not wait for this one.
-        if has_holder_answered and member not in state.round.unanswered:
+        # `unanswered` lists the members that the round still waits for. A suspect is not among
+        # them, unless all members have fallen silent together.
+        is_awaited = member in state.round.unanswered
+        # Once a member with the state has answered, only an awaited member can be missed.
+        if has_holder_answered and not is_awaited:
             continue
         # The member is missed in two cases. It has not connected since the lighthouse began (it has
         # a return deadline). Or it is a suspect, and all others have answered the round.
@@ -83,10 +86,14 @@ def has_just_begun(state: JobState, now: float) -> bool:
     if state.ended or now >= state.began_at + state.config.return_timeout_s:
         return False
     if state.current is None:
+        if state.are_holders_unknown:
+            # The lighthouse cannot tell which groups hold the state, as after a damaged journal. So
+            # it waits even if no group is missed by name.
+            return True
         # A successor follows an earlier lighthouse of the same job. Its epoch is above 1, since
         # each start raises the epoch. If the journal is lost, strangers are the only sign.
         is_successor = state.epoch > 1 or bool(state.strangers)
-        return state.are_holders_unknown or (is_successor and bool(missed_groups(state, now)))
+        return is_successor and bool(missed_groups(state, now))
     # There is a quorum. A member has a return deadline until it connects to this lighthouse.
     if not any(member in state.return_deadlines for member in state.known_members):
         return False

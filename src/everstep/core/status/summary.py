@@ -63,16 +63,18 @@ def summary(
     rows = []
     for record in shown:
         member = present.get(record.name)
-        row = _row(record, member, job_id, job)
+        # The overrides replace entries of the default row, mostly its reason and its advice.
+        default_row = _row(record, member, job_id, job)
         if record.name in missed:
-            row |= _missed_group_entries(missed[record.name], record, job, at)
+            overrides = _missed_group_entries(missed[record.name], record, job, at)
         elif member is not None and (why_kept_out := member.get("kept_out_for")):
-            row |= {"why": why_kept_out, **as_entries(("it waits; the job goes on without it",))}
+            next_advice = ("it waits; the job goes on without it",)
+            overrides = {"why": why_kept_out, **as_entries(next_advice)}
         else:
             report = _agent_report(job, record.name)
             restart = restart_command(job_id, record.name) if report.get("can_restart") else None
-            row |= standstill.of_group(record, member, report, restart, at)
-        rows.append(row)
+            overrides = standstill.of_group(record, member, report, restart, at)
+        rows.append(default_row | overrides)
     # `training` and `wanted` are the numbers in "3 of 4 groups". A group that has left or finished
     # is no longer wanted. A RUNNING group, whose script has no Manager, counts in neither number.
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
@@ -352,6 +354,11 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
 
 
 def _how_to_start_given_up(record: GroupRecord, job_id: str, report: Job) -> Advice:
+    """Return advice on how to start a group that its agent has given up. It reads like this:
+
+    `everstep run` does not start it again (REASON). Fix the cause. Then run `everstep restart ...`.
+    Or, at least a minute after the failure, run this on its node or on another: `everstep run ...`
+    """
     options = option_words(rdzv_id=job_id, replica_group_id=record.name)
     # The command is cut in two where `--lighthouse` is inserted when it is shown (advice.py).
     command = report.get("command") or ("everstep run ", f" {options} SCRIPT")
@@ -376,8 +383,8 @@ def _what_next(record: GroupRecord, member: Job | None, job: Job) -> str:
             return "`everstep run` is cleaning up, and will then say whether it restarts the group"
         case GroupState.FAILED:
             return (
-                "no `everstep run` looks after it: if nothing else starts it again, run the "
-                "command that started it again, on its node or on another"
+                "no `everstep run` looks after it: if nothing else starts it again, repeat the "
+                "command that started it, on its node or on another"
             )
         case GroupState.RESTARTING:
             return f"`everstep run` starts it again: {record.agent_action}"
