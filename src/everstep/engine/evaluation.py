@@ -322,10 +322,11 @@ class Evaluation:
             timeout_s = min(timeout_s, LISTENER_TIMEOUT_S * 2**self.times_stepped_aside)
         deadline = time.monotonic() + timeout_s
         have_begun = self._exchange_bytes("begun", b"", range(self._share_count), timeout_s)
-        # The others send "begun" and disconnect without waiting. If this listener comes after that,
-        # the all-gather has failed, and `_exchange_bytes` returns at once, without a value.
-        # So a return before the deadline also counts as a beginning.
-        if have_begun or time.monotonic() < deadline:
+        # An all-gather fails if one side disconnects before the other comes, and it stays failed.
+        # The others send "begun" and disconnect without waiting. So if they began before this
+        # listener came, `_exchange_bytes` returns at once, without a value.
+        may_have_begun_earlier = time.monotonic() < deadline
+        if have_begun or may_have_begun_earlier:
             return True
         if may_step_aside and self._quorum is not None:
             self.times_stepped_aside += 1

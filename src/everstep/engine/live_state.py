@@ -287,7 +287,8 @@ class LiveState:
 
         The engine calls this before every vote, but only the first call after `load` has work to
         do. A partial member (`runs_along`) gets no error, because its script has more steps in
-        which to make the parts.
+        which to make the parts. Those parts then get their state from the donor, at a later vote
+        (`CatchUp.check`).
         """
         self.load_late()
         unknown = [name for name in self._recovered if name not in self._parts]

@@ -172,7 +172,7 @@ class NodeClient:
                 if self._machine.stage is NodeStage.IDLE:
                     self._raise_if_closed()
                     # A round formed and ended again before this thread woke up.
-                    self._send(self._machine.join())
+                    self._send(self._machine.join(restarts))
                 round_to_host = self._machine.round_to_host
                 if round_to_host is not None:
                     self._host_store(round_to_host, open_store)
@@ -404,7 +404,7 @@ class NodeClient:
     def _send_logs(self, number: int) -> None:
         self._client.send(LogsShown(number, self.show_logs()))
 
-    # ---- the link's thread
+    # ---- LinkClient calls the `on_` methods below, on the link's thread
 
     def on_start(self, loop: asyncio.AbstractEventLoop) -> None: ...
 

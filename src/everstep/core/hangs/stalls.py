@@ -5,13 +5,13 @@ that exceeds a limit. It need not be a hang, since a long first validation or a 
 no steps either. So a stall is at first only reported, and `--restart-on-hang` acts only once it is
 *overdue*. A stall is overdue in either of two cases:
 
-- No rank has been *busy* for 6 * `floor_s`, a minute by default. A rank is busy if its stack
-  changes from one poll to the next, or if it does I/O. A rank that hangs does neither.
+- No rank has been *busy* for a while, a minute by default. A rank is busy if its stack changes from
+  one poll to the next, or if it does I/O. A rank that hangs does neither.
 - The stall has lasted OVERDUE_BUSY_S, however busy the ranks are.
 
 The limit is learned as in limits.py: a safety factor times the longest recent pause between steps,
 and at least `floor_s` (10 seconds by default). Learning takes WARM_UP + INTERVALS_MIN steps. Until
-then the limit is at least 6 * `floor_s`, and the first case above does not apply.
+then the limit is at least LEARNING_FACTOR * `floor_s`, and the first case above does not apply.
 """
 
 import collections
@@ -24,9 +24,10 @@ from everstep.core.hangs.limits import INTERVALS_MIN, WARM_UP, decayed
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
 from everstep.core.status.node_news import Stall
 
-# This factor times `floor_s` has two uses. It is the lowest limit while the limit is not learned
-# yet. Afterwards, it is how long all ranks must be idle before a stall is overdue.
-CAUTION_FACTOR = 6.0
+# Until the limit is learned, it is at least this factor times `floor_s`.
+LEARNING_FACTOR = 6.0
+# A stall is overdue once no rank has been busy for this factor times `floor_s`.
+OVERDUE_IDLE_FACTOR = 6.0
 OVERDUE_BUSY_S = 1800.0
 # A longer gap between two polls means that the machine was suspended. The excess is not counted.
 POLL_GAP_MAX_S = 5.0
@@ -78,7 +79,7 @@ class StallJudge:
         self._peak_s = 0.0
         self._peak_at = 0.0
         self._longest_in_warm_up_s = 0.0
-        self._limit_s = CAUTION_FACTOR * policy.floor_s
+        self._limit_s = LEARNING_FACTOR * policy.floor_s
         # What `judge` got at the previous poll, and for how long no rank has stepped or been busy.
         self._samples: Mapping[str, RankSample] = {}
         self._all_idle_s = 0.0
@@ -144,7 +145,7 @@ class StallJudge:
         if self._is_learned:
             return max(policy.floor_s, policy.safety_factor * longest_s)
         return max(
-            CAUTION_FACTOR * policy.floor_s,
+            LEARNING_FACTOR * policy.floor_s,
             policy.safety_factor * max(longest_s, self._longest_in_warm_up_s),
         )
 
@@ -185,15 +186,21 @@ class StallJudge:
 
         If so, the agent need not know whether the ranks on other nodes are busy.
         """
-        return stall.for_s >= (self._policy.timeout_s or max(OVERDUE_BUSY_S, self.limit_s))
+        return self._is_overdue_by_length(stall.for_s)
 
     def _is_overdue(self, for_s: float) -> bool:
         """Return whether a stall is overdue, judging by the ranks of this node alone."""
-        policy = self._policy
-        if policy.timeout_s is not None:
-            return for_s >= policy.timeout_s
-        is_idle_too_long = self._is_learned and self._all_idle_s >= CAUTION_FACTOR * policy.floor_s
-        return is_idle_too_long or for_s >= OVERDUE_BUSY_S
+        return self._is_overdue_by_length(for_s) or self._is_overdue_by_idleness()
+
+    def _is_overdue_by_length(self, for_s: float) -> bool:
+        if self._policy.timeout_s is not None:
+            return for_s >= self._policy.timeout_s
+        return for_s >= max(OVERDUE_BUSY_S, self.limit_s)
+
+    def _is_overdue_by_idleness(self) -> bool:
+        if self._policy.timeout_s is not None or not self._is_learned:
+            return False
+        return self._all_idle_s >= OVERDUE_IDLE_FACTOR * self._policy.floor_s
 
 
 def _was_busy(before: RankSample | None, after: RankSample) -> bool:

@@ -113,13 +113,14 @@ class Pace:
             self._sample(groups, now)
 
     def _note_step(self, beat: Heartbeat, now: float) -> None:
-        # Only a faulty member reports a negative step. Such a step counts as no step.
-        if self._first_step <= _NO_STEP:
+        # `_first_step` is negative before the first heartbeat. It stays negative if a faulty member
+        # reports a negative step, and the next heartbeat then sets it again.
+        if self._first_step < 0:
             self._first_step = beat.step
         is_still_at_start = self._step == self._first_step
-        # A lower step at the start means that the checkpoint has proved damaged, and the history
-        # begins with an older checkpoint. This heartbeat then counts as the first one.
-        if is_still_at_start and 0 <= beat.step < self._step:
+        if is_still_at_start and 0 <= beat.step < self._first_step:
+            # The checkpoint of `_first_step` has proved damaged, and the history begins with an
+            # older checkpoint. So this heartbeat counts as the first one.
             self._step = _NO_STEP
             self._first_step = beat.step
             self._recent.clear()
@@ -181,26 +182,11 @@ class Pace:
         """
         pairs = itertools.pairwise(self._points)
         graph = [(after, _rate(before, after)) for before, after in pairs]
-        current: float | None
-        usual: float | None
-        if self._durations and statistics.median(self._durations) > SLOW_STEP_S:
-            current, usual = self._rates_of_slow_steps(now)
-        else:
-            recent = [sample for sample in self._recent if now - sample.at <= RECENT_S]
-            current = _rate(recent[0], recent[-1]) if len(recent) > 1 else None
-            usual = _usual_rate(graph)
-        most_groups_ever = self._full_pace.groups
-        points_with_all_groups = [
-            point for point, rate in graph if rate > 0 and point.groups >= most_groups_ever
-        ]
-        if len(points_with_all_groups) < POINTS_MIN:
-            # This lighthouse has hardly seen the job with all its groups, but its members may have.
-            usual = self._full_pace.steps_per_s or usual
         return {
             "step": max(0, self._step),
             "step_s_ago": round(now - self._stepped_at, 1) if self._step > _NO_STEP else None,
-            "steps_per_s": _rounded(current),
-            "usual_steps_per_s": _rounded(usual),
+            "steps_per_s": _rounded(self._current_rate(now)),
+            "usual_steps_per_s": _rounded(self._usual_rate(graph)),
             "loss": _json_loss(self._loss.value) if self._loss is not None else None,
             "saved_s_ago": round(now - self._saved_at, 1) if self._saved_at is not None else None,
             "save_failure": self._save_failure,
@@ -211,16 +197,37 @@ class Pace:
             ],
         }
 
-    def _rates_of_slow_steps(self, now: float) -> tuple[float, float]:
-        """Return the current and the usual steps a second, from the durations of single steps."""
+    @property
+    def _has_slow_steps(self) -> bool:
+        return bool(self._durations) and statistics.median(self._durations) > SLOW_STEP_S
+
+    def _current_rate(self, now: float) -> float | None:
+        """Return the steps a second of the last moments, or None if too little is known."""
+        if not self._has_slow_steps:
+            recent = [sample for sample in self._recent if now - sample.at <= RECENT_S]
+            return _rate(recent[0], recent[-1]) if len(recent) > 1 else None
         latest = list(self._durations)[-RECENT_SLOW_STEPS:]
         # If the step under way has taken longer than the last complete one, it replaces that one.
         # So the pace falls while the job stands still.
         latest[-1] = max(latest[-1], now - self._stepped_at)
-        return 1 / statistics.mean(latest), 1 / statistics.median(self._durations)
+        return 1 / statistics.mean(latest)
+
+    def _usual_rate(self, graph: list[tuple[_Point, float]]) -> float | None:
+        """Return the job's usual steps a second, or None if too little is known."""
+        most_groups_ever = self._full_pace.groups
+        points_with_all_groups = [
+            point for point, rate in graph if rate > 0 and point.groups >= most_groups_ever
+        ]
+        reported_by_members = self._full_pace.steps_per_s
+        if len(points_with_all_groups) < POINTS_MIN and reported_by_members:
+            # This lighthouse has hardly seen the job with all its groups, but the members have.
+            return reported_by_members
+        if self._has_slow_steps:
+            return 1 / statistics.median(self._durations)
+        return _median_rate(graph)
 
 
-def _usual_rate(graph: list[tuple[_Point, float]]) -> float | None:
+def _median_rate(graph: list[tuple[_Point, float]]) -> float | None:
     """Return the median steps per second, over the graph's points with the most groups.
 
     Otherwise a job that lacked groups for most of its time would seem to go at its usual pace.

@@ -261,7 +261,7 @@ class RendezvousMachine:
             why = f"{missing} nodes did not come back after a restart of the lighthouse"
             out += self._rounds.dissolve(why)
         # Close the rendezvous if the round still stands and its nodes have all finished.
-        return out + self._check_round("its nodes are back")
+        return out + self._check_round("the wait for its nodes is over")
 
     # ---- messages of nodes
 
@@ -460,7 +460,9 @@ class RendezvousMachine:
         that has left after the closing is no latecomer. If it comes back to join, and is the only
         node here, somebody has started the job again.
         """
-        is_about_to_join = hello.is_joining or (hello.last is None and not hello.is_closed)
+        # A newly started node may connect, and send its hello, before it asks for its first round.
+        is_newly_started = hello.last is None and not hello.is_closed
+        is_about_to_join = hello.is_joining or is_newly_started
         saw_the_close = hello.node.node_id in self._gone_after_close
         return is_about_to_join and saw_the_close and len(self._roster.nodes) == 1
 
@@ -519,7 +521,8 @@ class RendezvousMachine:
         if node is None or node.link is None:
             return []
         if not self._rounds.recount_lacking():
-            # This group does not need the node, so it may also go to a group that nobody uses yet.
+            # This group does not need the node. Create a vacancy in each group that nobody uses
+            # yet, so that `claim` can send the node to such a group too.
             self._vacancies.open_unused(node.spec.groups_to_choose_from, node.spec.min_nodes, now)
         needed_in = self._vacancies.claim(group, node.spec.last_call_s, now)
         if needed_in is None:

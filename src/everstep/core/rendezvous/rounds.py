@@ -112,8 +112,8 @@ class Rounds:
             self._highest_ended_number = max(self._highest_ended_number, last_round.n)
             if self.stage is Stage.COMPLETE and last_round == self.round:
                 self._barrier.arrive(node_id)
-                # `dissolve` remembers `ranks` for the next round. A restored round may lack this
-                # node so far, so add the node first, unless its rank is taken already.
+                # Let the node keep its rank in the next round, unless that rank is taken already.
+                # `dissolve` remembers only `self.ranks`, which may lack this node after a restart.
                 if rank is not None and rank not in self._restored_ranks:
                     self.ranks.setdefault(node_id, rank)
                 return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)
@@ -221,7 +221,8 @@ class Rounds:
         """Notify the round's nodes when the first new node waits, and when none is left."""
         if self.stage is not Stage.COMPLETE:
             return []
-        count = self._waiting_count()
+        # Spares are not counted.
+        count = min(len(self._barrier.arrived), self._free_places)
         is_anybody_waiting = count > 0
         was_anybody_waiting = self._announced_waiting > 0
         if is_anybody_waiting == was_anybody_waiting:
@@ -235,10 +236,10 @@ class Rounds:
             return []
         return self._send(node, NodesWaiting(self._announced_waiting))
 
-    def _waiting_count(self) -> int:
-        """Return how many of the waiting nodes the next round has room for. The rest are spares."""
-        room = max(0, self._shared_spec.max_nodes - self.size)
-        return min(len(self._barrier.arrived), room)
+    @property
+    def _free_places(self) -> int:
+        """How many nodes the next round has room for, besides those of the current round."""
+        return max(0, self._shared_spec.max_nodes - self.size)
 
     def recount_lacking(self) -> int:
         """Return how many more nodes the next round needs, beyond those here or expected back.
@@ -260,7 +261,7 @@ class Rounds:
         """
         if not self._barrier.arrived:
             return None
-        is_spare = self.stage is Stage.COMPLETE and not self._waiting_count()
+        is_spare = self.stage is Stage.COMPLETE and self._free_places == 0
         if not is_spare and not self.recount_lacking():
             return None
         node = self._roster.nodes[next(reversed(self._barrier.arrived))]
