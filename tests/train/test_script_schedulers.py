@@ -192,3 +192,15 @@ def test_a_learning_rate_that_the_script_holds_as_a_tensor_still_acts_after_a_re
             es.Checkpointer(manager, tmp_path)
             make_step(model, optimizer, torch.ones(1, 1))
     assert optimizer.param_groups[0]["lr"] is lr
+
+
+def test_a_resume_leaves_a_tensor_alone_from_which_the_script_computes_its_rate(tmp_path):
+    for _start in range(2):
+        with es.Manager() as manager:
+            net, base = torch.nn.Linear(1, 1), torch.tensor(1.0)
+            model, optimizer = wrap(manager, net, torch.optim.SGD(net.parameters(), lr=base))
+            es.Checkpointer(manager, tmp_path)
+            manager.start_step()
+            optimizer.param_groups[0]["lr"] = base * 0.25
+            make_step(model, optimizer, torch.ones(1, 1))
+    assert base == 1.0

@@ -22,7 +22,7 @@ from everstep.train.edited_settings import EditedSettings, settings_of
 from everstep.train.fed_parameters import FedParameters
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer_checks import check_optimizer, check_schedulers
-from everstep.train.optimizer_state import load_state_of, name_of, state_of, update_group
+from everstep.train.optimizer_state import TensorSettings, load_state_of, name_of, state_of
 from everstep.train.script_schedulers import ScriptSchedulers
 
 # `step()` advances the schedulers that were passed as `schedulers=`. A script that advances them
@@ -98,6 +98,7 @@ class Optimizer(torch.optim.Optimizer):
         # the optimizer that the state came from (see `_kind`). Otherwise it is "".
         self._mismatched_job_kind = ""
         self._edited_settings = EditedSettings()
+        self._tensor_settings = TensorSettings(optimizer.param_groups)
         # A parameter is *fed* if the script sets its gradient, as for float32 master weights.
         self._fed = FedParameters()
         self._watch_unaveraged()
@@ -250,6 +251,8 @@ class Optimizer(torch.optim.Optimizer):
         }
         if unregistered := self._unregistered_parameters():
             state["parameters"] = unregistered
+        if in_use := self._tensor_settings.in_use(self.param_groups):
+            state["tensor_settings"] = in_use
         return state
 
     @property
@@ -284,9 +287,10 @@ class Optimizer(torch.optim.Optimizer):
         groups = self._optimizer.param_groups
         load_state_of(self._optimizer, optimizer_state)
         for group, loaded in zip(groups, self._optimizer.param_groups, strict=True):
-            update_group(group, loaded)
+            group.update(loaded)
         # The list is changed in place, since an optimizer within this one may share it.
         self._optimizer.param_groups[:] = groups
+        self._tensor_settings.put_back(groups, job_state.get("tensor_settings", ()))
 
         # Load the values of the `_unregistered_parameters`.
         parameters = list(self._parameters())

@@ -5,7 +5,7 @@ rank keeps its own part instead, as with a sharded model.
 """
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -23,18 +23,39 @@ def name_of(optimizer: Any) -> str:
     return f"{name} over {optimizer.world_size} ranks" if is_zero_redundancy(optimizer) else name
 
 
-def update_group(group: dict[str, Any], values: Mapping[str, Any]) -> None:
-    """Set these entries of a parameter group. A tensor, such as `lr`, gets its value in place.
+class TensorSettings:
+    """The settings that an optimizer was given as tensors, such as `lr=torch.tensor(0.1)`.
 
-    The script, or a captured CUDA graph, may hold that tensor.
+    A script may hold such a tensor and change it in place. A load must then write into that tensor,
+    or the script's changes would no longer reach the optimizer. But another script replaces the
+    setting, as in `group["lr"] = base * factor`, and a load must not write into its `base`.
     """
-    for name, value in values.items():
-        old: Any = group.get(name)
-        are_tensors = isinstance(old, torch.Tensor) and isinstance(value, torch.Tensor)
-        if are_tensors and (old.shape, old.dtype) == (value.shape, value.dtype):
-            old.detach().copy_(value)
-        else:
-            group[name] = value
+
+    def __init__(self, groups: Sequence[dict[str, Any]]) -> None:
+        # The key is the number of the parameter group, and the setting's name.
+        self._given = {
+            (number, name): value
+            for number, group in enumerate(groups)
+            for name, value in group.items()
+            if isinstance(value, torch.Tensor)
+        }
+
+    def in_use(self, groups: Sequence[dict[str, Any]]) -> list[tuple[int, str]]:
+        """Return the keys of the given tensors that the script has not replaced."""
+        return [
+            (number, name)
+            for number, group in enumerate(groups)
+            for name, value in group.items()
+            if isinstance(value, torch.Tensor) and value is self._given.get((number, name))
+        ]
+
+    def put_back(self, groups: Sequence[dict[str, Any]], keys: Iterable[tuple[int, str]]) -> None:
+        """After a load, use these given tensors again, with the loaded values."""
+        for number, name in keys:
+            given, loaded = self._given.get((number, name)), groups[number][name]
+            if given is not None and given.shape == loaded.shape:
+                given.detach().copy_(loaded)
+                groups[number][name] = given
 
 
 def state_of(optimizer: Any) -> dict[str, Any]:

@@ -23,8 +23,6 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from everstep.train.optimizer_state import update_group
-
 # `ScriptSchedulers.load_state_dict` matches saved states to schedulers by their attributes. It
 # ignores these two attributes, which only say how far a scheduler has come.
 _STEP_COUNTERS = ("last_epoch", "_step_count")
@@ -37,6 +35,8 @@ class _Snapshot:
     states: list[Any]
     # For each parameter group, its `lr` and all other entries except the parameters.
     settings: list[dict[str, Any]]
+    # Each tensor among those settings, and a copy of it. A scheduler changes a tensor in place.
+    tensor_values: list[tuple[torch.Tensor, torch.Tensor]]
     # Whether that step has committed.
     is_committed: bool
 
@@ -117,7 +117,9 @@ class ScriptSchedulers:
         groups = self._optimizers[0].param_groups
         # The lengths differ if the script has added a parameter group since the snapshot.
         for group, settings in zip(groups, self._snapshot.settings, strict=False):
-            update_group(group, settings)
+            group.update(settings)
+        for tensor, value in self._snapshot.tensor_values:
+            tensor.detach().copy_(value)
 
     def step_decided(self, is_committed: bool) -> None:
         """Take a snapshot if `before_step` will need one."""
@@ -127,7 +129,9 @@ class ScriptSchedulers:
         is_needed = self._pace.is_guess if is_committed else self._pace.is_per_step
         if self.find() and is_needed:
             settings = [_copy_of_settings(group) for group in self._optimizers[0].param_groups]
-            self._snapshot = _Snapshot(self._states(), settings, is_committed)
+            tensors = [it for group in settings for it in group.values() if torch.is_tensor(it)]
+            tensor_values = [(tensor, tensor.detach().clone()) for tensor in tensors]
+            self._snapshot = _Snapshot(self._states(), settings, tensor_values, is_committed)
 
     def _states(self) -> list[Any]:
         return [copy.deepcopy(_state_of(scheduler)) for scheduler in self.find().values()]
@@ -250,9 +254,8 @@ def _schedulers_of(optimizers: tuple[torch.optim.Optimizer, ...]) -> list[Any]:
 
 
 def _copy_of_settings(group: dict[str, Any]) -> dict[str, Any]:
-    # `copy.copy` of a tensor would share its memory, into which a scheduler writes the next `lr`.
     return {
-        name: value.detach().clone() if isinstance(value, torch.Tensor) else copy.copy(value)
+        name: value if isinstance(value, torch.Tensor) else copy.copy(value)
         for name, value in group.items()
         if name != "params"
     }
