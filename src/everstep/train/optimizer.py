@@ -242,7 +242,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _state_for_joiners(self) -> dict[str, Any]:
         schedulers = self._script_schedulers.state_dict()
-        state = {
+        state: dict[str, Any] = {
             "kind": self._kind,
             "schedulers": schedulers,
             "scheduler_pace": self._script_schedulers.pace_state(),
