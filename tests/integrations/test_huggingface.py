@@ -309,6 +309,9 @@ def make_trainer(folder: Path, adapts: bool = False, **settings: Any) -> Any:
         report_to="none",
         per_device_train_batch_size=4,
         learning_rate=0.01,
+        # The gradient of the attention keys' bias is only rounding noise. With its default epsilon,
+        # Adam would turn that noise into differences between two runs.
+        adam_epsilon=1e-5,
         **{"train_sampling_strategy": "sequential", "logging_steps": 1, "save_strategy": "no"}
         | settings,
     )
