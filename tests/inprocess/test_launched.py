@@ -237,10 +237,9 @@ net = torch.nn.Linear(4, 1)  # made once, and wrapped anew in each attempt
 def train(attempt):
     with es.Manager() as manager:
         model, optimizer = wrap(manager, net, sgd(net, lr=0.01))
-        step = 0
-        while step < 20 or manager.num_participants() < 2 or attempt.number < int(os.environ["REPLICA_GROUP_ID"]):
-            step = make_step(model, optimizer, torch.ones(2, 4)).step
-            if step == 10 and attempt.number == 0 and os.environ["REPLICA_GROUP_ID"] == "1":
+        # Both groups leave this loop after the same step: the first that they make together again.
+        while (result := make_step(model, optimizer, torch.ones(2, 4))).step < 20 or result.participants < 2:
+            if result.step == 10 and attempt.number == 0 and os.environ["REPLICA_GROUP_ID"] == "1":
                 raise ValueError("bad record")
         for _ in range(1000):  # an agent that would end this process has time to do it
             make_step(model, optimizer, torch.ones(2, 4))
