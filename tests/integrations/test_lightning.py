@@ -129,6 +129,6 @@ trainer({str(tmp_path)!r}, FaultToleranceCallback(), max_epochs=1).fit(Model(), 
 """
     with Agent(spawn, limits(step=1.5)) as agent:
         agent.start(0, source)
-        event = hung(agent)
+        event = hung(agent, deadline_s=120.0)  # Lightning has to be imported first
     assert event.clock.section == "step"
     assert "in hang" in event.stacks[0]

@@ -158,7 +158,7 @@ def join():
 @pytest.mark.parametrize(
     ("calls", "given", "mechanism"),
     [
-        ("join()", {"initial": 15.0}, "initial"),
+        ("join()", {"initial": 40.0}, "initial"),
         ("with es.section('join'): join()", {"join": 1.0}, "section"),
     ],
     ids=["before the first sign", "in a section"],
