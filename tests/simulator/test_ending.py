@@ -22,7 +22,7 @@ from everstep.core.types import Quorum
 from tests.simulator.budgets import CLIMATES, Faults, Trigger
 from tests.simulator.checkers import Violation
 from tests.simulator.process import Process
-from tests.simulator.world import World
+from tests.simulator.world import WITHOUT_NOTICES_S, World
 
 STEPS = 40
 SEEDS = range(6)
@@ -63,6 +63,11 @@ class CountsByItself(Process):
         self.is_relieved = True
         self._world.check_end(self)
         self._leave(Leave("GroupDrained"))
+
+    def leave(self):
+        """A script that has reached its end cannot leave a second time."""
+        if not self._is_leaving:
+            super().leave()
 
     def _leave(self, event):
         self._perform(self.replica.receive(event, self._world.now))
@@ -125,7 +130,11 @@ class EndingWorld(World):
         return any(it.steps_made and not it.replica.has_left for it in earlier if it is not process)
 
     def _check_progress(self):
-        self._run_until(lambda: not self.living(), self.now + END_WITHIN_S * self.climate.patience)
+        patience_s = END_WITHIN_S * self.climate.patience
+        if not self.aborts_on_notice:
+            # Such members wait for a collective's timeout after each failure.
+            patience_s += WITHOUT_NOTICES_S
+        self._run_until(lambda: not self.living(), self.now + patience_s)
         for process in self._started:
             was_first = process.last_members[:1] == (process,)
             ends_with_others = any(other.finished_at for other in process.last_members)
