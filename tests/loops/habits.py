@@ -206,4 +206,5 @@ def a_copied_optimizer(kit: Kit) -> None:
         its_optimizer.zero_grad()
         copied(torch.ones(2, 4)).square().mean().backward()
         its_optimizer.step()
-        kit.keep(copied)
+    # Only the last copy is kept, since a group that has returned lacks the earlier ones.
+    kit.keep(copied)
