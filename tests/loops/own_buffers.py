@@ -77,6 +77,10 @@ def a_recurrent_state_that_only_begins_alike(kit):
 def nothing_is_shared_at_the_start(kit):
     """The script has seeded the weights alike, but not the state."""
     module = Recurrent()
+    # Groups that are threads share torch's global generator, so this loop has its own.
+    generator = torch.Generator().manual_seed(0)
+    for parameter in module.parameters():
+        parameter.detach().uniform_(-0.5, 0.5, generator=generator)
     module.hidden += 1.0 if kit.is_first else -1.0
     train(kit, module, init_sync=False, broadcast_buffers=False)
 
