@@ -50,9 +50,10 @@ class TensorSettings:
         ]
 
     def put_back(self, groups: Sequence[dict[str, Any]], keys: Iterable[tuple[int, str]]) -> None:
-        """After a load, use these given tensors again, with the loaded values."""
+        """Copy the loaded values into these given tensors, and make the groups use them again."""
         for number, name in keys:
-            given, loaded = self._given.get((number, name)), groups[number][name]
+            given = self._given.get((number, name))
+            loaded = groups[number][name]
             if given is not None and given.shape == loaded.shape:
                 given.detach().copy_(loaded)
                 groups[number][name] = given
