@@ -17,6 +17,8 @@ from typing import Any
 
 import everstep
 from everstep import cli, exit_codes
+from everstep.commands import declaration
+from everstep.commands.job_options import JOB_OPTIONS
 from everstep.core import messages, types
 from everstep.core.lighthouse import agents, lighthouse_state
 from everstep.core.lighthouse.decision import resolve
@@ -25,7 +27,8 @@ from everstep.core.member.replica_state import TRANSITIONS, Transition
 from everstep.core.rendezvous import node as nodes
 from everstep.core.rendezvous import rendezvous_nodes
 from everstep.core.types import Action, LineageEntry, MemberId, Phase, QuorumId, Report, genesis
-from everstep.launcher.option_table import OPTIONS, Option
+from everstep.launcher.option_declaration import Option
+from everstep.launcher.option_table import OPTIONS
 from everstep.link import auth, client, codec, server
 
 DOCS = Path(__file__).parent
@@ -202,8 +205,8 @@ def _commands() -> Iterator[str]:
     for name, (command, options) in cli.COMMANDS.items():
         if name in cli.FORMER_COMMANDS:
             continue
-        is_of_a_job = all(option in options for option in cli.JOB_OPTIONS)
-        own = [it for it in options if not (is_of_a_job and it in cli.JOB_OPTIONS)]
+        is_of_a_job = all(option in options for option in JOB_OPTIONS)
+        own = [it for it in options if not (is_of_a_job and it in JOB_OPTIONS)]
         positionals = [_written(it) for it in own if not it[0][0].startswith("-")]
         usage = " ".join(["everstep", name, *positionals, *["[JOB OPTIONS]"] * is_of_a_job])
         flags = [f"`{_written(it)}`: {it[1]['help']}" for it in own if it[0][0].startswith("-")]
@@ -211,17 +214,17 @@ def _commands() -> Iterator[str]:
         rows.append((f"`{usage}`", " ".join(_documented(command, name).split()), said))
     yield from _table(("command", "what it does", "options"), rows)
     yield from ("", "### Job options", "")
-    yield from _argparse_options(cli.JOB_OPTIONS)
+    yield from _argparse_options(JOB_OPTIONS)
     yield from ("", "### everstep lighthouse", "")
     yield from _argparse_options(cli.COMMANDS["lighthouse"][1])
 
 
-def _argparse_options(options: Iterable[cli.Option]) -> Iterator[str]:
+def _argparse_options(options: Iterable[declaration.Option]) -> Iterator[str]:
     shown = [option for option in options if option[1]["help"] != argparse.SUPPRESS]
     yield from _table(("option", "meaning"), [(f"`{_written(it)}`", it[1]["help"]) for it in shown])
 
 
-def _written(option: cli.Option) -> str:
+def _written(option: declaration.Option) -> str:
     """Return an option or an argument as a line of usage shows it."""
     flags, how = option
     value = how.get("metavar") or "|".join(how.get("choices", ())) or flags[-1].strip("-").upper()

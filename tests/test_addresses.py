@@ -2,7 +2,7 @@
 
 import pytest
 
-from everstep import cli
+from everstep.commands import lighthouse_options
 from everstep.errors import ConfigError
 from everstep.lighthouse.etcd import Etcd
 from everstep.settings.config import LighthouseSettings, lighthouse_url, manager_settings
@@ -97,13 +97,16 @@ def test_a_number_alone_is_a_port_of_this_machine_wherever_an_address_is_asked_f
         "http://127.0.0.1:29777"
     )
     assert Etcd("etcd://2379/everstep")._members == [("127.0.0.1", 2379)]
-    assert cli._where_to_listen("29777", None) == {"bind": "127.0.0.1", "port": 29777}
+    assert lighthouse_options._where_to_listen("29777", None) == {
+        "bind": "127.0.0.1",
+        "port": 29777,
+    }
 
 
 def test_bind_may_name_the_port_too_but_not_another_one() -> None:
-    assert cli._where_to_listen("[::]:29510", None) == {"bind": "::", "port": 29510}
+    assert lighthouse_options._where_to_listen("[::]:29510", None) == {"bind": "::", "port": 29510}
     with pytest.raises(ConfigError, match="name two ports"):
-        cli._where_to_listen("localhost:1", 2)
+        lighthouse_options._where_to_listen("localhost:1", 2)
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@
 > refused GROUP CODE | drain | wait SECONDS
 """
 
+from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     Closed,
     CloseGroup,
@@ -28,12 +29,7 @@ from everstep.core.restarts.restart_events import (
     StopWorkers,
     WorkerGone,
 )
-from everstep.core.restarts.restart_policy import (
-    BudgetPolicy,
-    RestartConfig,
-    RestartMachine,
-    RestartPolicyName,
-)
+from everstep.core.restarts.restart_policy import BudgetPolicy, RestartMachine
 
 
 class RestartStage:

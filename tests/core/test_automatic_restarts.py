@@ -3,6 +3,7 @@
 import pytest
 
 from everstep.core.restarts.budget import AutomaticBudget, BudgetPolicy, Exhausted
+from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     DrainRequested,
     Exit,
@@ -12,7 +13,7 @@ from everstep.core.restarts.restart_events import (
     ReportFailure,
     WorkerGone,
 )
-from everstep.core.restarts.restart_policy import RestartConfig, RestartMachine, RestartPolicyName
+from everstep.core.restarts.restart_policy import RestartMachine
 
 AUTOMATIC = BudgetPolicy(is_automatic=True, no_progress_max=3)
 

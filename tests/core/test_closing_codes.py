@@ -12,6 +12,7 @@ from everstep.core.rendezvous.node_messages import (
 )
 from everstep.core.rendezvous.rendezvous import NodeMessage, RendezvousConfig, RendezvousMachine
 from everstep.core.restarts.budget import BudgetPolicy
+from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     Closed,
     CloseGroup,
@@ -20,7 +21,7 @@ from everstep.core.restarts.restart_events import (
     WorkerGone,
     closing_reason,
 )
-from everstep.core.restarts.restart_policy import RestartConfig, RestartMachine, RestartPolicyName
+from everstep.core.restarts.restart_policy import RestartMachine
 from everstep.core.status.chronicle import Chronicle, GroupState
 from everstep.core.status.events import EventKind, JobEvent
 

@@ -3,8 +3,9 @@
 import pytest
 
 from everstep.core.restarts.budget import BudgetPolicy
+from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import CloseGroup, Exit, Joined, WorkerGone
-from everstep.core.restarts.restart_policy import RestartConfig, RestartMachine, RestartPolicyName
+from everstep.core.restarts.restart_policy import RestartMachine
 from everstep.monitor.steps_file import Progress, StepsFile, read_progress
 from tests.core.group_stage import GroupStage
 

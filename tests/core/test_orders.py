@@ -1,5 +1,7 @@
 """What an agent makes of an operator's orders to restart and to end a group."""
 
+from everstep.core.restarts.group_state import GroupStage
+from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     CODE_FAILED,
     EndRequested,
@@ -12,13 +14,7 @@ from everstep.core.restarts.restart_events import (
     StopWorkers,
     WorkerGone,
 )
-from everstep.core.restarts.restart_policy import (
-    BudgetPolicy,
-    GroupStage,
-    RestartConfig,
-    RestartMachine,
-    RestartPolicyName,
-)
+from everstep.core.restarts.restart_policy import BudgetPolicy, RestartMachine
 
 
 def running(max_restarts=1):

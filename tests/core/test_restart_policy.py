@@ -6,6 +6,7 @@ import pytest
 
 from everstep.core.rendezvous.node_messages import NodeHealth
 from everstep.core.restarts.budget import Exhausted, RestartBudget
+from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     NO_RESTART_CODES,
     Closed,
@@ -27,12 +28,7 @@ from everstep.core.restarts.restart_events import (
     StopWorkers,
     WorkerGone,
 )
-from everstep.core.restarts.restart_policy import (
-    BudgetPolicy,
-    RestartConfig,
-    RestartMachine,
-    RestartPolicyName,
-)
+from everstep.core.restarts.restart_policy import BudgetPolicy, RestartMachine
 
 WORKERS = 2
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from everstep.core.restarts.restart_policy import BudgetPolicy
 from everstep.errors import ConfigError
-from everstep.launcher.agent import run
+from everstep.launcher.run import run
 from everstep.launcher.settings import settings_of
 from tests.support.processes import Spawned, Spawner
 

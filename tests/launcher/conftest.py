@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from everstep.launcher.death_watch import WatchedProcess
+from everstep.launcher.interpreter import Launch
 from everstep.launcher.settings import RunAs
-from everstep.launcher.starter import Launch, Standbys, Starter
+from everstep.launcher.starter import Standbys, Starter
 from tests.launcher.workers import Scripts, Worker, without_python
 
 

@@ -7,7 +7,8 @@ import pytest
 
 from everstep.errors import ConfigError
 from everstep.launcher import option_kinds as kinds
-from everstep.launcher.option_table import OPTIONS, Option
+from everstep.launcher.option_declaration import Option
+from everstep.launcher.option_table import OPTIONS
 from everstep.launcher.options import ParsedOptions, read
 from everstep.settings import spelling
 from tests.launcher.typed import settings, values

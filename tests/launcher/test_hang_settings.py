@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE
-from everstep.core.restarts.restart_policy import RestartPolicyName
+from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.errors import ConfigError
 from everstep.launcher.option_table import OPTIONS
 from tests.launcher.typed import settings, values

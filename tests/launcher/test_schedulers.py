@@ -11,7 +11,7 @@ import pytest
 
 from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.errors import ConfigError
-from everstep.launcher import agent
+from everstep.launcher.run import run as run_launcher
 from everstep.launcher.settings import settings_of
 from everstep.launcher.start_checks import check_start
 from tests.launcher.agents import QUIET, run_command, script, stderr_of
@@ -142,7 +142,7 @@ def test_cordoning_that_cannot_work_is_refused_at_the_start(
     environ: dict[str, str], remedy: str
 ) -> None:
     with pytest.raises(ConfigError, match=remedy):
-        agent.run(settings("--cordon-nodes 1 -m anything", environ | TOKEN))
+        run_launcher(settings("--cordon-nodes 1 -m anything", environ | TOKEN))
 
 
 def test_a_node_that_the_user_may_not_drain_is_left_with_the_command_for_an_operator(

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from everstep.core.rendezvous.ranks import RankPolicy
-from everstep.core.restarts.restart_policy import RestartPolicyName
+from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.errors import ConfigError
 from everstep.launcher.launched import launched
 from everstep.launcher.settings import JobSettings, RunAs

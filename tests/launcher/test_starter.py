@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from everstep.launcher.interpreter import WorkerNotStarted
 from everstep.launcher.settings import RunAs
-from everstep.launcher.starter import Standbys, Starter, WorkerNotStarted
+from everstep.launcher.starter import Standbys, Starter
 from everstep.launcher.store_host import StoreHost
 from tests.launcher.workers import DEADLINE_S, Scripts, Worker, environment, nothing_left
 from tests.support import proc

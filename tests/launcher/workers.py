@@ -11,8 +11,9 @@ from pathlib import Path
 from types import TracebackType
 
 from everstep.launcher.death_watch import ExitStatus, WatchedProcess
+from everstep.launcher.interpreter import Launch
 from everstep.launcher.settings import RunAs
-from everstep.launcher.starter import Launch, Starter
+from everstep.launcher.starter import Starter
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 30.0

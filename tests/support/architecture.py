@@ -179,6 +179,7 @@ WALL_CLOCK_FILES = frozenset(
             "lighthouse/journal",
             "lighthouse/job",
             "launcher/workers",
+            "launcher/started_worker",
         ),
         *("launcher/node_health", "launcher/launched", "monitor/error_file", "engine/job_time"),
         *("train/checkpoints/ownership", "train/checkpoints/saving"),

@@ -1,1 +1,1 @@
-"""What `everstep status`, `top`, `why` and `doctor` print. cli.py has the commands themselves."""
+"""The subcommands of `everstep`: their options, and what they print. cli.py is the entry point."""

@@ -19,7 +19,7 @@ import msgspec
 
 from everstep.core.rendezvous.node_messages import Seat
 from everstep.core.rendezvous.ranks import RankPolicy
-from everstep.core.restarts.restart_policy import RestartPolicyName
+from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.exit_codes import ExitCode
 from everstep.launcher.settings import JobSettings
 from everstep.link.dial import LinkTarget

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from everstep.launcher.former_options import FORMER_OPTIONS
-from everstep.launcher.option_table import BY_NAME, OPTIONS, SCRIPT, SCRIPT_ARGS, Option
+from everstep.launcher.option_declaration import Option
+from everstep.launcher.option_table import BY_NAME, OPTIONS, SCRIPT, SCRIPT_ARGS
 from everstep.settings import spelling
 from everstep.settings.rendezvous_conf import check_key
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from everstep.compat.releases import say_outdated
 from everstep.errors import ConfigError
 from everstep.launcher import option_kinds
-from everstep.launcher.option_table import Option
+from everstep.launcher.option_declaration import Option
 from everstep.settings import spelling
 
 if TYPE_CHECKING:

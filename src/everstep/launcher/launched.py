@@ -8,8 +8,9 @@ from collections.abc import Mapping
 from everstep.core.commands import option_words, shell_command
 from everstep.core.status.advice import Advice, advice
 from everstep.core.status.node_news import Launched
+from everstep.launcher.option_declaration import Option
 from everstep.launcher.option_kinds import FILTERS, SETTINGS
-from everstep.launcher.option_table import OPTIONS, Option
+from everstep.launcher.option_table import OPTIONS
 from everstep.launcher.options import ParsedOptions
 from everstep.launcher.settings import JobSettings
 

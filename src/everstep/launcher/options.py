@@ -16,6 +16,7 @@ from everstep.core.commands import shell_command
 from everstep.errors import ConfigError
 from everstep.launcher import command_line, option_files
 from everstep.launcher.former_options import FORMER_OPTIONS, with_current_names
+from everstep.launcher.option_declaration import Option
 from everstep.launcher.option_kinds import AUTO, FILTERS, SCRIPT_ARGUMENTS, SETTINGS
 from everstep.launcher.option_table import (
     BY_NAME,
@@ -24,7 +25,6 @@ from everstep.launcher.option_table import (
     SCRIPT_ARGS,
     EverstepOptions,
     FtLauncherOptions,
-    Option,
     TorchrunOptions,
 )
 from everstep.settings import receiver, spelling

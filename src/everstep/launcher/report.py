@@ -20,7 +20,8 @@ from typing import Any
 
 from everstep.core.hangs.stacks import own_line
 from everstep.launcher.death_watch import ExitStatus
-from everstep.launcher.worker_logs import LAST_WORDS_CHARS_MAX, WorkerFiles
+from everstep.launcher.output_stream import LAST_WORDS_CHARS_MAX
+from everstep.launcher.worker_logs import WorkerFiles
 
 ERROR_BYTES_MAX = 1 << 20
 CAUSE_CHARS_MAX = 600

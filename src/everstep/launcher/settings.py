@@ -20,7 +20,7 @@ from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy
 from everstep.core.lighthouse.agents import WORKERS_MAX
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.rendezvous.ranks import RankPolicy
-from everstep.core.restarts.restart_policy import RestartPolicyName
+from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.errors import ConfigError
 from everstep.launcher.command_line import completion, make_parser
 from everstep.launcher.machine import Machine, this_machine

@@ -8,48 +8,36 @@ variables before it imports torch. When the script imports torch, the worker rep
 the script has changed. If none of them can affect an import (see LATE_READ_PREFIXES), a standby is
 prepared. The worker's next start uses that standby, which saves several seconds.
 
-Either kind of interpreter has a socket to the agent, its *channel*. It sends READY, gets GO with
-what to run, and answers STARTED. script.py describes these messages.
+interpreter.py starts either kind of interpreter, and makes a worker of it.
 """
 
-import concurrent.futures
 import contextlib
 import dataclasses
 import json
 import logging
 import os
-import select
-import signal
 import socket
-import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
-from typing import NamedTuple
+from collections.abc import Mapping
 
-from everstep.errors import EverstepError
 from everstep.launcher import script
 from everstep.launcher.death_watch import WatchedProcess
+from everstep.launcher.interpreter import (
+    Descriptors,
+    Interpreter,
+    Launch,
+    Spawner,
+    WorkerNotStarted,
+    descriptors_for,
+)
 from everstep.launcher.settings import RunAs
-from everstep.net.memory_file import memory_file
 
 # The timeouts for READY: of a new interpreter, and of a standby, which imports torch first. They
 # are long, since thousands of interpreters may load from a shared file system at once.
 READY_TIMEOUT_S = 120.0
 IMPORT_TIMEOUT_S = 600.0
-# The timeout from GO until the script or program begins.
-GO_TIMEOUT_S = 30.0
-END_OF_FILE = b""
-# A worker sets its title in `ps` by overwriting its arguments. This dummy argument makes room.
-TITLE_PADDING = "." * 4096
-# Each interpreter is started with `python -c`, which puts the current folder into `sys.path`. This
-# code removes that folder first, since a file in it could shadow a standard module.
-BOOTSTRAP_CODE = """\
-import sys
-if not getattr(sys.flags, 'safe_path', False): del sys.path[0]
-from everstep.launcher.script import main
-main()"""
 # The prefixes of the only variables that may differ between a standby and the worker it becomes.
 # These variables identify a worker, or are first read when a device or a process group is set up.
 # The standby may already have read any other variable, at its start or during an import.
@@ -78,29 +66,6 @@ LATE_READ_PREFIXES = (
 log = logging.getLogger("everstep.launcher")
 
 
-class WorkerNotStarted(EverstepError):
-    """A worker could not be started, for example because its program is missing."""
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class Launch:
-    """Describes one worker to start."""
-
-    run_as: RunAs
-    # The script, module or program to run.
-    target: str
-    args: tuple[str, ...] = ()
-    # This is the whole environment. Nothing is added from the agent's own.
-    environment: Mapping[str, str]
-    cwd: str
-    # The worker gets duplicates of these descriptors, so the caller may close its own once `start`
-    # has returned. With None the worker writes to the agent's own stream.
-    stdout: int | None = None
-    stderr: int | None = None
-    # The worker is bound to these CPUs, if there are any.
-    cpus: frozenset[int] = frozenset()
-
-
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Standbys:
     """Says how many standbys there may be, and what they import."""
@@ -115,24 +80,6 @@ class Standbys:
     after_s: float = 5.0
 
 
-@dataclasses.dataclass(frozen=True)
-class _Interpreter:
-    """An interpreter that waits for GO. Its owner must make a worker of it, or discard it."""
-
-    pid: int
-    channel: socket.socket
-    environment: Mapping[str, str]
-
-
-class _Descriptors(NamedTuple):
-    """The descriptors that travel with GO."""
-
-    # A file in memory that says what to run, as JSON.
-    launch_file: int
-    # stdin, stdout and stderr.
-    streams: tuple[int, ...]
-
-
 class Starter:
     """Starts workers, and uses a standby if its environment fits. Any thread may call it.
 
@@ -141,14 +88,11 @@ class Starter:
     """
 
     def __init__(self, python: str = sys.executable, standbys: Standbys | None = None) -> None:
-        self._python = python
+        self._spawner = Spawner(python)
         self._settings = standbys or Standbys()
-        # One long-lived thread starts all interpreters. They use PR_SET_PDEATHSIG to die with the
-        # agent, but the kernel sends that signal as soon as the *thread* that started them ends.
-        self._spawning_thread = concurrent.futures.ThreadPoolExecutor(1, "everstep-starter")
         # This guards `_standbys`, and is held only briefly.
         self._lock = threading.Lock()
-        self._standbys: list[_Interpreter] = []
+        self._standbys: list[Interpreter] = []
         # This is held while a standby loads, so that they load one at a time.
         self._loading_lock = threading.Lock()
         # This limits how many threads wait to load a standby. They could pile up if a script fails
@@ -161,13 +105,13 @@ class Starter:
 
         Raises WorkerNotStarted if the process fails or times out before that.
         """
-        with _descriptors(launch) as fds:
+        with descriptors_for(launch) as fds:
             while (standby := self._take_standby(launch)) is not None:
                 # A standby may have died while it waited. Then the next one is tried.
                 with contextlib.suppress(WorkerNotStarted):
                     return self._make_worker(standby, launch, fds)
             # No standby is left that fits, so start a new interpreter that preloads nothing.
-            interpreter = self._start_interpreter(launch.environment, fds.streams, READY_TIMEOUT_S)
+            interpreter = self._spawner.start(launch.environment, fds.streams, READY_TIMEOUT_S)
             return self._make_worker(interpreter, launch, fds)
 
     def prepare_standby(self, environment: Mapping[str, str]) -> None:
@@ -179,7 +123,7 @@ class Starter:
             if len(self._standbys) >= self._settings.count or self._is_closed.is_set():
                 return
             stdin = stdout = stderr = devnull.fileno()
-            standby = self._start_interpreter(
+            standby = self._spawner.start(
                 environment,
                 (stdin, stdout, stderr),
                 IMPORT_TIMEOUT_S,
@@ -200,68 +144,22 @@ class Starter:
     def close(self) -> None:
         self._is_closed.set()
         self._end_standbys()
-        self._spawning_thread.shutdown(wait=False)
+        self._spawner.close()
 
     def _end_standbys(self) -> None:
         with self._lock:
             standbys = self._standbys
             self._standbys = []
         for standby in standbys:
-            self._discard(standby)
-
-    # ---- interpreters
-
-    def _start_interpreter(
-        self,
-        environment: Mapping[str, str],
-        streams: tuple[int, ...],
-        timeout_s: float,
-        *,
-        preload: tuple[str, ...] = (),
-        search_path: str = "",
-    ) -> _Interpreter:
-        """Start an interpreter, and return it once it has imported `preload` and waits for GO."""
-        agent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with child_end:
-            args = [
-                str(child_end.fileno()),
-                str(os.getpid()),
-                search_path,
-                ",".join(preload),
-                TITLE_PADDING,
-            ]
-            command = [self._python, "-u", "-c", BOOTSTRAP_CODE, *args]
-            try:
-                spawned = self._spawning_thread.submit(
-                    _spawn, command, environment, streams, child_end.fileno()
-                )
-                pid = spawned.result()
-            except (OSError, ValueError, RuntimeError) as error:
-                agent_end.close()
-                raise WorkerNotStarted(f"{self._python} could not be started: {error}") from error
-        interpreter = _Interpreter(pid, agent_end, environment)
-        try:
-            _expect(interpreter, script.READY, timeout_s)
-        except WorkerNotStarted:
-            self._discard(interpreter)
-            raise
-        return interpreter
+            standby.discard()
 
     def _make_worker(
-        self, interpreter: _Interpreter, launch: Launch, fds: _Descriptors
+        self, interpreter: Interpreter, launch: Launch, fds: Descriptors
     ) -> WatchedProcess:
         """Send GO to a waiting interpreter, which then becomes the worker."""
         # The worker's life counts from now, since a standby may have waited for hours.
         started_at = time.monotonic()
-        try:
-            _send_go(interpreter, launch.cpus, fds)
-            _expect(interpreter, script.STARTED, GO_TIMEOUT_S)
-            if launch.run_as is RunAs.COMMAND:
-                # The exec closes the channel, so end-of-file means that the program has begun.
-                _expect(interpreter, END_OF_FILE, GO_TIMEOUT_S)
-        except WorkerNotStarted:
-            self._discard(interpreter)
-            raise
+        interpreter.become_worker(launch, fds)
         # A program (--no-python) has no use for a standby.
         may_get_standby = launch.run_as is not RunAs.COMMAND and self._settings.count != 0
         if may_get_standby:
@@ -276,15 +174,9 @@ class Starter:
             interpreter.channel.close()
         return WatchedProcess(interpreter.pid, started_at)
 
-    def _discard(self, interpreter: _Interpreter) -> None:
-        interpreter.channel.close()
-        with contextlib.suppress(OSError):
-            os.kill(interpreter.pid, signal.SIGKILL)
-            os.waitid(os.P_PID, interpreter.pid, os.WEXITED)
-
     # ---- standbys
 
-    def _take_standby(self, launch: Launch) -> _Interpreter | None:
+    def _take_standby(self, launch: Launch) -> Interpreter | None:
         """Remove and return a standby whose environment fits the launch, if there is one."""
         if launch.run_as is RunAs.COMMAND:
             return None
@@ -339,85 +231,3 @@ def _fits(standby: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
     """Return whether two environments differ only in variables that no import reads."""
     differing = (name for name in {*standby, *wanted} if standby.get(name) != wanted.get(name))
     return all(name.startswith(LATE_READ_PREFIXES) for name in differing)
-
-
-def _send_go(interpreter: _Interpreter, cpus: frozenset[int], fds: _Descriptors) -> None:
-    """Bind the interpreter to its CPUs, and send it GO. Raises WorkerNotStarted if either fails."""
-    try:
-        if cpus:
-            for thread in os.listdir(f"/proc/{interpreter.pid}/task"):
-                os.sched_setaffinity(int(thread), cpus)
-        # A signal such as SIGSTOP may have suspended the interpreter while it waited.
-        os.kill(interpreter.pid, signal.SIGCONT)
-        socket.send_fds(interpreter.channel, [script.GO], [fds.launch_file, *fds.streams])
-    except OSError as error:
-        raise WorkerNotStarted(f"a starting worker has ended: {error}") from error
-
-
-def _expect(interpreter: _Interpreter, expected: bytes, timeout_s: float) -> None:
-    """Wait for the interpreter's next message. Any but `expected` raises WorkerNotStarted."""
-    # Unlike select(2), poll(2) takes descriptors above 1023. A lighthouse in the agent opens many.
-    poller = select.poll()
-    poller.register(interpreter.channel, select.POLLIN)
-    if not poller.poll(timeout_s * 1000):
-        raise WorkerNotStarted(f"a starting worker has not responded for {timeout_s:g} s")
-    try:
-        message = interpreter.channel.recv(script.MESSAGE_BYTES_MAX)
-    except OSError as error:
-        raise WorkerNotStarted(f"a starting worker has ended: {error}") from error
-    if message.startswith(script.PROBLEM):
-        raise WorkerNotStarted(message.removeprefix(script.PROBLEM).decode(errors="replace"))
-    if message != expected:
-        raise WorkerNotStarted(
-            "the process ended before it reached the script; its stderr may say why"
-        )
-
-
-def _spawn(
-    command: list[str], environment: Mapping[str, str], streams: tuple[int, ...], channel: int
-) -> int:
-    """Start a process in a session of its own, as a child of the calling thread. Return its pid."""
-    stdin, stdout, stderr = streams
-    process = subprocess.Popen(
-        command,
-        env=dict(environment),
-        stdin=stdin,
-        stdout=stdout,
-        stderr=stderr,
-        pass_fds=[channel],
-        start_new_session=True,
-    )
-    # WatchedProcess will reap the process, to get its exit status. The subprocess module could do
-    # that first, so we make it believe that the process has ended already.
-    process.returncode = 0
-    return process.pid
-
-
-@contextlib.contextmanager
-def _descriptors(launch: Launch) -> Iterator[_Descriptors]:
-    """Yield the descriptors for this launch, and close those that were opened for it."""
-    work = {
-        "run_as": launch.run_as.value,
-        "target": launch.target,
-        "args": launch.args,
-        "environment": dict(launch.environment),
-        "cwd": launch.cwd,
-    }
-    with contextlib.ExitStack() as stack:
-        # A file is needed, since an environment can exceed the maximum size of a message.
-        fd = memory_file("everstep-work")
-        file = stack.enter_context(os.fdopen(fd, "wb"))
-        file.write(json.dumps(work).encode())
-        file.flush()
-        streams = []
-        # `number` is 0 for stdin, 1 for stdout and 2 for stderr. Where the launch gives no
-        # descriptor, the worker shares the agent's own stream.
-        for number, given in enumerate((None, launch.stdout, launch.stderr)):
-            if given is not None:
-                streams.append(given)
-            elif os.path.exists(f"/proc/self/fd/{number}"):
-                streams.append(number)
-            else:
-                # The agent's own stream is closed.
-                streams.append(stack.enter_context(open(os.devnull, "r+b")).fileno())
-        yield _Descriptors(fd, tuple(streams))

@@ -17,6 +17,8 @@ If the console is a terminal, each worker gets a pseudo-terminal whose output th
 That lets the agent record the end of the output, the worker's *last words*, even without a log
 file. The lighthouse's web page and the report of a failure show them. With several replica groups,
 each line on the terminal begins with the group's name.
+
+This file opens the streams, and output_stream.py has the threads that copy them.
 """
 
 import contextlib
@@ -24,27 +26,20 @@ import dataclasses
 import fcntl
 import logging
 import os
-import re
 import socket
 import string
 import tempfile
 import termios
-import threading
 import time
 import tty
 from pathlib import Path
 from typing import NamedTuple
 
+from everstep.launcher.output_stream import LineFilter, LogFile, OutputStream
 from everstep.launcher.settings import JobSettings
 from everstep.launcher.worker_variables import local_rank_on_node
 
-LAST_WORDS_CHARS_MAX = 4000
-CHUNK_BYTES = 1 << 16
 PIPE_BYTES = 1 << 20
-# A line that grows longer than this is shown in several pieces.
-LINE_BYTES_MAX = 1 << 16
-# This matches what a terminal does not show as text: overwritten progress bars, and colour codes.
-INVISIBLE_TEXT = re.compile(r"^.*\r(?=[^\r\n])|\x1b\[[\d;?]*[A-Za-z]", re.MULTILINE)
 # How long `last_words` waits for each stream to deliver the end of a dead worker's output.
 LAST_WORDS_TIMEOUT_S = 0.1
 # The timeout for copying the remaining output of workers that have ended.
@@ -54,7 +49,6 @@ DRAIN_TIMEOUT_S = 2.0
 STREAM_NUMBERS = {"stdout": 1, "stderr": 2}
 # This is the size of the C struct that holds a terminal's rows and columns.
 WINDOW_SIZE_BYTES = 8
-NOT_OPEN = -1
 
 log = logging.getLogger("everstep.launcher")
 
@@ -104,7 +98,7 @@ class WorkerFiles:
     # Whether the console shows the worker's stderr.
     is_shown: bool = True
     # The worker's streams that pass through the agent. stderr comes last.
-    streams: "tuple[_Stream, ...]" = ()
+    streams: tuple[OutputStream, ...] = ()
 
     def last_words(self) -> str:
         """Return the end of a dead worker's stderr or, if that is empty, the end of its stdout."""
@@ -151,10 +145,10 @@ class WorkerLogs:
         # The descriptors that the workers will write to. Each worker gets duplicates as it starts,
         # and then `started` closes these.
         self._write_ends: list[int] = []
-        self._streams: list[_Stream] = []
+        self._streams: list[OutputStream] = []
         # The filters of --duplicate-stdout-filters and --duplicate-stderr-filters, under the keys
         # "stdout" and "stderr".
-        self._filters: dict[str, _Filter] = {}
+        self._filters: dict[str, LineFilter] = {}
         # The workers' ends of the pseudo-terminals. A key is a local rank, and the device number
         # of the real terminal on which the output appears.
         self._terminals: dict[tuple[int, int], int] = {}
@@ -209,7 +203,9 @@ class WorkerLogs:
         self._write_ends.append(worker_end)
         line_filter = self._filter(name) if is_tee else None
         prefix = self._prefix(local_rank, is_tee)
-        stream = _Stream(agent_end, _File(path), console if is_shown else None, prefix, line_filter)
+        stream = OutputStream(
+            agent_end, LogFile(path), console if is_shown else None, prefix, line_filter
+        )
         stream.start()
         self._streams.append(stream)
         return _Output(worker_end, path, is_shown)
@@ -234,7 +230,7 @@ class WorkerLogs:
             self._terminals[terminal_key] = worker_end
             has_several_groups = len(self._settings.replica_groups) > 1
             prefix = self._prefix(local_rank, is_tee=False) if has_several_groups else b""
-            stream = _Stream(agent_end, _File(os.devnull), console, prefix, line_filter=None)
+            stream = OutputStream(agent_end, LogFile(os.devnull), console, prefix, line_filter=None)
             stream.start()
             self._streams.append(stream)
         return self._terminals[terminal_key]
@@ -291,7 +287,7 @@ class WorkerLogs:
             return f"[group {self._group}, {worker}]:".encode()
         return f"[group {self._group}]:".encode()
 
-    def _filter(self, name: str) -> "_Filter | None":
+    def _filter(self, name: str) -> LineFilter | None:
         """Return the filter that all workers share for this stream, if the options ask for one."""
         settings = self._settings
         words = (
@@ -300,125 +296,6 @@ class WorkerLogs:
             else settings.options.duplicate_stderr_filters
         )
         if words and name not in self._filters:
-            file = _File(f"{self._folder}/filtered_{name}.log")
-            self._filters[name] = _Filter(file, tuple(word.encode() for word in words))
+            file = LogFile(f"{self._folder}/filtered_{name}.log")
+            self._filters[name] = LineFilter(file, tuple(word.encode() for word in words))
         return self._filters.get(name)
-
-
-class _File:
-    """A log file whose errors do not end the job. It warns once, and then drops all output."""
-
-    def __init__(self, path: str) -> None:
-        self.path = path
-        self._fd = NOT_OPEN
-        try:
-            self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o666)
-        except OSError as error:
-            self._fail(error)
-
-    def write(self, data: bytes) -> None:
-        try:
-            while data and self._fd != NOT_OPEN:
-                data = data[os.write(self._fd, data) :]
-        except OSError as error:
-            self._fail(error)
-
-    def close(self) -> None:
-        if self._fd != NOT_OPEN:
-            os.close(self._fd)
-            self._fd = NOT_OPEN
-
-    def _fail(self, error: OSError) -> None:
-        log.warning("log file given up, training goes on: %s: %s", self.path, error.strerror)
-        self.close()
-
-
-class _Filter(NamedTuple):
-    """Lines of `--tee` output that contain one of `words` are also copied to `file`."""
-
-    file: _File
-    words: tuple[bytes, ...]
-
-
-class _Stream(threading.Thread):
-    """A thread that copies one of a worker's streams to its file, and perhaps to the console."""
-
-    def __init__(
-        self, fd: int, file: _File, console: int | None, prefix: bytes, line_filter: _Filter | None
-    ) -> None:
-        super().__init__(name="everstep-logs", daemon=True)
-        self._fd = fd
-        self._file = file
-        # The stream of a pseudo-terminal has no log file, and is given /dev/null instead.
-        self.destination = "the console" if file.path == os.devnull else file.path
-        self._console = console
-        self._prefix = prefix
-        self._filter = line_filter
-        self._unfinished_line = b""
-        self._is_terminal = console is not None and os.isatty(console)
-        self._tail = b""
-
-    def tail(self) -> str:
-        """Return the end of the output as a terminal shows it, but without colours.
-
-        Any thread may call this.
-        """
-        return INVISIBLE_TEXT.sub("", self._tail.decode(errors="replace")).strip()
-
-    def run(self) -> None:
-        """Copy the output until every process has closed the other end."""
-        while chunk := self._read():
-            self._tail = (self._tail + chunk)[-LAST_WORDS_CHARS_MAX:]
-            self._file.write(chunk)
-            if self._console is not None or self._filter is not None:
-                self._show(chunk)
-        if self._unfinished_line:
-            self._show(b"\n")
-        self._file.close()
-        os.close(self._fd)
-
-    def _read(self) -> bytes:
-        try:
-            return os.read(self._fd, CHUNK_BYTES)
-        except OSError:
-            # Reading a pseudo-terminal fails, instead of returning b"", once its other end closes.
-            return b""
-
-    def _show(self, chunk: bytes) -> None:
-        """Pass a chunk on to the console and the filter, with the prefix before each line."""
-        if not self._prefix and self._filter is None and self._console is not None:
-            # The bytes pass unchanged, so colours, progress bars and debuggers work as usual.
-            _write_console(self._console, chunk)
-            return
-        lines = (self._unfinished_line + chunk).splitlines(keepends=True)
-        self._unfinished_line = b""
-        # A last line without a newline waits for the next chunk. That includes a line that ends in
-        # a carriage return, which may be the first half of a CRLF.
-        if lines and not lines[-1].endswith(b"\n") and len(lines[-1]) <= LINE_BYTES_MAX:
-            self._unfinished_line = lines.pop()
-        shown = [self._prefix + line.rstrip(b"\r\n") + self._line_ending(line) for line in lines]
-        if self._console is not None and shown:
-            _write_console(self._console, b"".join(shown))
-        if self._filter is not None:
-            file, words = self._filter
-            matching = [
-                prefixed
-                for line, prefixed in zip(lines, shown, strict=True)
-                if any(word in line for word in words)
-            ]
-            file.write(b"".join(matching))
-
-    def _line_ending(self, line: bytes) -> bytes:
-        """Return the line's ending. On a terminal a carriage return is kept, for progress bars."""
-        return b"\r" if self._is_terminal and line.endswith(b"\r") else b"\n"
-
-
-# A large write is not atomic, so the streams take turns at the console.
-_console_lock = threading.Lock()
-
-
-def _write_console(fd: int, data: bytes) -> None:
-    # Training goes on even if the console's reader has gone.
-    with _console_lock, contextlib.suppress(OSError):
-        while data:
-            data = data[os.write(fd, data) :]

@@ -4,11 +4,11 @@ A worker's end is reported twice. The lighthouse (the job's coordinating server)
 the worker begins to die. The main loop of the agent (this node's `everstep run`) gets the exit
 status later, once the kernel has freed the worker's memory.
 
-worker_variables.py says which environment variables the workers get.
+worker_variables.py says which environment variables the workers get, and started_worker.py holds
+what is known of each.
 """
 
 import contextlib
-import dataclasses
 import functools
 import itertools
 import logging
@@ -23,56 +23,33 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from everstep.core.hangs.hang import Cleared, Finding, Suspected
-from everstep.core.hangs.stacks import cut
 from everstep.core.lighthouse.agents import worker_name
-from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
-from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
+from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.core.restarts.restart_events import StartWorkers, Stop, WorkerGone
-from everstep.launcher.death_watch import ExitStatus, WatchedProcess
-from everstep.launcher.report import Failure, first_failure, log_tail, read_error
+from everstep.launcher.death_watch import ExitStatus
+from everstep.launcher.interpreter import Launch, WorkerNotStarted
+from everstep.launcher.rank_findings import pass_on_finding
+from everstep.launcher.report import Failure, first_failure
 from everstep.launcher.settings import RunAs
-from everstep.launcher.starter import Launch, WorkerNotStarted
+from everstep.launcher.started_worker import STDERR, StartedWorker, dying_status
 from everstep.launcher.step_watch import StepWatch, with_plugin
-from everstep.launcher.worker_logs import WorkerFiles, WorkerLogs
+from everstep.launcher.worker_logs import WorkerLogs
 from everstep.launcher.worker_variables import local_rank_on_node, rank_environment
 from everstep.link.node import NodeClient
-from everstep.monitor.events import ControlRequested, RankHung
-from everstep.monitor.processes import stat
 from everstep.monitor.steps_file import read_progress
 
 if TYPE_CHECKING:
     from everstep.launcher.agent import Agent
 
-STDOUT = 1
-STDERR = 2
 # To *fence* a worker is to kill it because the job has gone on without it. The kill is delayed by
 # this time, in which the worker may begin to exit by itself (see `GroupWorkers.fence`).
 FENCE_GRACE_S = 0.2
 # The maximum number of workers whose output `output_tails` returns.
 LOGS_MAX = 16
-# This is the index of the exit status among the fields that follow the name in /proc/PID/stat.
-EXIT_CODE_FIELD = 49
 
 log = logging.getLogger("everstep.monitor")
 # This generates the workers' ids for the rank monitor (monitor/reader.py), which detects hangs.
 _monitor_ids = itertools.count()
-
-
-@dataclasses.dataclass(kw_only=True)
-class _Worker:
-    name_at_lighthouse: str
-    local_rank: int
-    process: WatchedProcess
-    files: WorkerFiles
-    # The worker writes to this file how far it has trained (monitor/steps_file.py).
-    steps_file: Path
-    monitor_id: int
-    died_at: float | None = None  # seconds since the epoch
-    # None while the worker runs. While it dies, this is the exit status that /proc shows. Once it
-    # is reaped, this is its final exit status.
-    status: ExitStatus | None = None
-    was_asked_to_end: bool = False
 
 
 class GroupWorkers:
@@ -98,7 +75,7 @@ class GroupWorkers:
         # The rank of this node's first worker (`base_rank`), and the group's `world_size`.
         self._ranks = round_.workers
         # Every worker that was started, by its name. Workers that have ended stay in here.
-        self._workers: dict[str, _Worker] = {}
+        self._workers: dict[str, StartedWorker] = {}
         self.logs = WorkerLogs(
             agent.settings, agent.log_folder, start.group, start.restarts, self._ranks.base_rank
         )
@@ -128,7 +105,7 @@ class GroupWorkers:
         for worker in self._running():
             if how is Stop.KILL:
                 worker.process.signal_group(signal.SIGKILL)
-            elif not os.path.exists(worker.files.error_file):
+            elif not worker.has_raised():
                 worker.was_asked_to_end = True
                 if self._agent.settings.run_as is RunAs.COMMAND:
                     # A program, such as a shell, may not pass the signal on to its children.
@@ -146,7 +123,7 @@ class GroupWorkers:
             victim.why_ended = why
             victim.signal_group(signal.SIGKILL)
 
-    def _running(self) -> list[_Worker]:
+    def _running(self) -> list[StartedWorker]:
         # The list is a copy, since another thread may be adding workers.
         workers = list(self._workers.values())
         return [worker for worker in workers if not worker.process.is_reaped]
@@ -160,14 +137,14 @@ class GroupWorkers:
             # moment, so that `_kill_fenced` finds its error file and lets it clean up.
             _call_later(FENCE_GRACE_S, self._kill_fenced, worker)
 
-    def _kill_fenced(self, worker: _Worker) -> None:
+    def _kill_fenced(self, worker: StartedWorker) -> None:
         """Kill a fenced worker, unless it runs an `es.restartable` function and restarts itself.
 
         A worker that is cleaning up after an exception is killed only after `shutdown_timeout_s`.
         """
         if self._agent.monitor.restarts_itself(worker.monitor_id):
             return
-        if os.path.exists(worker.files.error_file):
+        if worker.has_raised():
             _call_later(
                 self._agent.settings.shutdown_timeout_s, worker.process.signal_group, signal.SIGKILL
             )
@@ -185,32 +162,17 @@ class GroupWorkers:
 
     def output_tails(self) -> str:
         """Return what each running worker has written last. This reads files, and may be slow."""
-        tails = [self._output_tail(worker) for worker in self._running()[:LOGS_MAX]]
+        tails = [worker.output_tail() for worker in self._running()[:LOGS_MAX]]
         return "\n\n".join(tails) or "no worker of this group runs here now"
-
-    def _output_tail(self, worker: _Worker) -> str:
-        """Return the end of a worker's output, under a heading with its rank and host."""
-        tails = [(stream.destination, stream.tail()) for stream in worker.files.streams]
-        # A stream that bypasses the agent may still go to a file, as with `everstep run > out.log`.
-        # /proc shows which file that is.
-        paths = [os.path.realpath(f"/proc/{worker.process.pid}/fd/{fd}") for fd in (STDOUT, STDERR)]
-        tails += [(path, log_tail(path)) for path in dict.fromkeys(paths)]
-        parts = [f"{where}:\n{tail}" for where, tail in tails if tail]
-        if not parts:
-            parts.append(
-                "it has written nothing, or only to a pipe that it inherited from the agent: with "
-                "`everstep run --tee 3`, that output is shown here too"
-            )
-        heading = f"== {self._display_name(worker.local_rank)} on {socket.gethostname()}"
-        return "\n\n".join([heading, *parts])
 
     # ---- starting
 
-    def _start_one(self, local_rank: int) -> _Worker | None:
+    def _start_one(self, local_rank: int) -> StartedWorker | None:
         """Start one worker. If that fails, tell the agent that it is gone, and return None."""
         settings = self._agent.settings
         monitor = self._agent.monitor
         group = self._start.group
+        rank = self._ranks.base_rank + local_rank
         files = self.logs.files(local_rank)
         # This random id and the pid form the worker's name at the lighthouse.
         worker_id = secrets.token_hex(8)
@@ -259,7 +221,6 @@ class GroupWorkers:
         except WorkerNotStarted as error:
             self.steps.remove(name)
             monitor.remove_rank(monitor_id)
-            rank = self._ranks.base_rank + local_rank
             failure = Failure(
                 group=group, rank=rank, local_rank=local_rank, at=time.time(), detail=str(error)
             )
@@ -267,11 +228,14 @@ class GroupWorkers:
             return None
         # The rank monitor gets the worker's stderr, to write the stacks there if the worker hangs.
         stderr = STDERR if files.stderr is None else files.stderr
-        on_finding = functools.partial(self._on_finding, name)
+        on_finding = functools.partial(pass_on_finding, name, self._client, self._agent.on_request)
         monitor.add_rank(monitor_id, process, on_finding, stderr, name)
         name_at_lighthouse = worker_name(worker_id, process.pid)
-        worker = _Worker(
+        worker = StartedWorker(
+            display_name=name,
             name_at_lighthouse=name_at_lighthouse,
+            group=group,
+            rank=rank,
             local_rank=local_rank,
             process=process,
             files=files,
@@ -301,61 +265,29 @@ class GroupWorkers:
         group = f" of group {self._start.group}" if self._start.group else ""
         return f"rank {self._ranks.base_rank + local_rank}{group}"
 
-    def _on_finding(self, name: str, event: Finding) -> None:
-        """Log what the rank monitor has found out about the worker `name`, and pass it on.
-
-        Hangs go to the lighthouse, and a script's requests go to the agent. This runs on the
-        monitor's thread.
-        """
-        report = functools.partial(RankReport, rank=name, detail=event.detail)
-        match event:
-            case Suspected(clock=clock):
-                log.warning("%s may hang: %s", name, event.detail)
-                age_s = time.monotonic() - clock.since
-                self._client.report(
-                    report(news=RankNews.SUSPECTED, section=clock.section, age_s=age_s)
-                )
-            case Cleared():
-                log.info("%s: %s", name, event.detail)
-                self._client.report(report(news=RankNews.CLEARED))
-            case RankHung(clock=clock):
-                log.debug("%s %s; it is ended by signal %d", name, event.cause, event.signal)
-                hung = report(
-                    news=RankNews.HUNG,
-                    section=clock.section,
-                    age_s=time.monotonic() - clock.since,
-                    culprit=event.names[event.culprit] if event.culprit is not None else "",
-                    waiting=tuple(event.names[rank] for rank, _ in event.waiting[:WAITING_MAX]),
-                    stacks=cut(event.stacks.get(event.rank, ""), STACKS_CHARS_MAX),
-                )
-                self._client.report(hung)
-            case ControlRequested(action=action):
-                log.warning("%s asks for %s: %s", name, action.name, event.detail)
-                self._agent.on_request(action, f"{name} asks for {action.name}: {event.detail}")
-
     # ---- ending; the thread that watches a worker calls these methods
 
-    def _on_death(self, worker: _Worker, at: float) -> None:
+    def _on_death(self, worker: StartedWorker, at: float) -> None:
         """Tell the lighthouse that the worker is dying. `at` is on the monotonic clock."""
         worker.status = dying_status(worker.process.pid)
         worker.died_at = time.time() - (time.monotonic() - at)
         is_clean = worker.status.is_clean
         self._client.worker_ended(
-            worker.name_at_lighthouse, self._failure_of(worker).cause, is_clean=is_clean
+            worker.name_at_lighthouse, worker.failure().cause, is_clean=is_clean
         )
 
-    def _on_exit(self, worker: _Worker, status: ExitStatus) -> None:
+    def _on_exit(self, worker: StartedWorker, status: ExitStatus) -> None:
         """Tell the agent that the worker has been reaped, and how far it had trained."""
-        self.steps.remove(self._display_name(worker.local_rank))
+        self.steps.remove(worker.display_name)
         self._agent.monitor.remove_rank(worker.monitor_id)
         worker.status = status
         failure = None
         root_cause = None
         if not status.is_clean:
-            failure = self._failure_of(worker)
+            failure = worker.failure()
             # The root cause may be another worker, which failed earlier and is still cleaning up.
-            failed = [other for other in self._workers.values() if _has_failed(other)]
-            root_cause = first_failure([self._failure_of(other) for other in failed])
+            failed = [other for other in self._workers.values() if other.has_failed()]
+            root_cause = first_failure([other.failure() for other in failed])
         self._report_gone(
             worker.local_rank, status, failure, root_cause, **_progress_in(worker.steps_file)
         )
@@ -394,43 +326,11 @@ class GroupWorkers:
         )
         self._agent.on_gone(gone, failure)
 
-    def _failure_of(self, worker: _Worker) -> Failure:
-        return Failure(
-            group=self._start.group,
-            rank=self._ranks.base_rank + worker.local_rank,
-            local_rank=worker.local_rank,
-            pid=worker.process.pid,
-            status=worker.status or ExitStatus(),
-            at=worker.died_at or time.time(),
-            raised=read_error(worker.files.error_file),
-            files=worker.files,
-            detail=worker.process.why_ended,
-            was_asked_to_end=worker.was_asked_to_end,
-        )
-
 
 def _call_later(after_s: float, call: Callable[..., None], argument: object) -> None:
     timer = threading.Timer(after_s, call, (argument,))
     timer.daemon = True
     timer.start()
-
-
-def _has_failed(worker: _Worker) -> bool:
-    """Return whether the worker has ended badly, or has raised an exception and still runs."""
-    if worker.status is not None:
-        return not worker.status.is_clean
-    return os.path.exists(worker.files.error_file)
-
-
-def dying_status(pid: int) -> ExitStatus:
-    """Return the exit status of a process that is ending, as far as /proc shows it already."""
-    fields = stat(f"/proc/{pid}/stat")
-    if not fields:
-        return ExitStatus()
-    # As in wait(2), the lowest 7 bits are the signal, and the second byte is the exit code.
-    status = int(fields[EXIT_CODE_FIELD])
-    signal_number = status & 0x7F
-    return ExitStatus(signal=signal_number) if signal_number else ExitStatus(code=status >> 8)
 
 
 def _progress_in(path: Path) -> dict[str, Any]:

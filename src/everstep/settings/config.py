@@ -541,6 +541,11 @@ def count_in(env: Mapping[str, str], variable: str) -> int:
     return spelling.COUNT.parse(spelling.variable(env, variable) or "0", variable)
 
 
+def named_lighthouse(address: str | None) -> str:
+    """Return the lighthouse that the argument or else the environment names, as typed, or ""."""
+    return address or spelling.variable(os.environ, "EVERSTEP_LIGHTHOUSE")
+
+
 def named_job(job_id: str | None) -> str | None:
     """Return `job_id` if it is given, else the value of EVERSTEP_JOB_ID, else None."""
     return job_id or name_in(os.environ, "EVERSTEP_JOB_ID") or None

@@ -2,19 +2,14 @@
 
 This is a state machine. launcher/agent.py feeds it the events of restart_events.py, and performs
 the actions that it returns. A *start* is one life of a group's workers, and to *give up* a group is
-to stop restarting it. Each replica group of the node is in one of these stages:
+to stop restarting it. Each replica group of the node is in one of the stages that group_state.py
+explains. Usually it is JOINING a rendezvous round, RUNNING, STOPPING, perhaps PAUSING, and JOINING
+again, until it has ENDED. It is FINISHED while only its other nodes are still at work.
 
-    JOINING    The node has asked for the next rendezvous round. No worker runs.
-    RUNNING    The workers were started. Some of them may have ended since.
-    STOPPING   The workers were signalled to end. What happens afterwards is decided already.
-    PAUSING    No worker runs. The node asks for the next rendezvous round after a pause.
-    FINISHED   All workers of this node have ended cleanly, and other nodes are still at work.
-    ENDED      The group has ended on this node, with an exit code. Only an operator revives it.
-
-`RestartPolicyName` says which workers start again after a failure, and budget.py says how often.
-Only failures use up the budget. A restart is free if other nodes have ended the rendezvous round,
-if new nodes have come, or if this node was evicted. To *drain* a node is to ask it to end, for
-example by a signal.
+The policy (restart_config.py) says which workers start again after a failure, and budget.py says
+how often. Only failures use up the budget. A restart is free if other nodes have ended the
+rendezvous round, if new nodes have come, or if this node was evicted. To *drain* a node is to ask
+it to end, for example by a signal.
 
 Two kinds of failure are never followed by a restart:
 
@@ -26,13 +21,11 @@ A node that gives up a group closes the group's rendezvous with an exit code. Th
 nodes then end with the same code.
 """
 
-import enum
-
-import msgspec
-
 from everstep.core.rendezvous.node_messages import NodeHealth
 from everstep.core.restarts.budget import BudgetPolicy as BudgetPolicy
 from everstep.core.restarts.budget import Exhausted, make_budget
+from everstep.core.restarts.group_state import SUCCESS, GroupStage, GroupState, Outcome
+from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     CODE_DO_NOT_RESTART,
     CODE_DRAINED,
@@ -44,7 +37,6 @@ from everstep.core.restarts.restart_events import (
     DrainRequested,
     EndRequested,
     Exit,
-    GroupEnded,
     GroupEvent,
     JobFinished,
     JobGoesOn,
@@ -62,8 +54,6 @@ from everstep.core.restarts.restart_events import (
     ReviveGroup,
     RoundOver,
     StartWorkers,
-    Stop,
-    StopWorkers,
     WorkerGone,
     closing_reason,
 )
@@ -78,123 +68,6 @@ _ABANDONED_TEXT = (
 _NO_LIGHTHOUSE_TEXT = "its workers failed, and there is no lighthouse to ask"
 
 
-class RestartPolicyName(str, enum.Enum):
-    """The policies that say which workers start again when one has failed."""
-
-    # All workers of the job start again, as under torchrun.
-    ANY_FAILED = "any-failed"
-    # All workers start again, but only once fewer than `min_healthy` nodes are free of failures.
-    # The lighthouse signals that by ending the rendezvous round.
-    MIN_HEALTHY = "min-healthy"
-    # The workers of the failed replica group start again, on all its nodes. The others never stop.
-    GROUP = "group"
-
-
-class GroupStage(enum.Enum):
-    """How far one group is on this node. The top of this file explains the stages."""
-
-    JOINING = "joining"
-    RUNNING = "running"
-    STOPPING = "stopping"
-    PAUSING = "pausing"
-    FINISHED = "finished"
-    ENDED = "ended"
-
-
-class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The groups of one node, and the rules for their restarts."""
-
-    groups: tuple[str, ...]
-    # Each group has this many workers on this node.
-    workers: int
-    policy: RestartPolicyName
-    budget: BudgetPolicy
-    # Workers have this long from Stop.ASK to Stop.KILL.
-    shutdown_timeout_s: float = 30.0
-    # If this is set, it replaces `shutdown_timeout_s` when the node is drained.
-    drain_timeout_s: float | None = None
-    # If workers still live this long after Stop.KILL, their group ends without waiting for them.
-    abandon_after_s: float = 30.0
-    # Once a group's workers are gone, it ends if the lighthouse has been unreachable for this long.
-    lighthouse_timeout_s: float = 60.0
-
-
-class _Outcome(msgspec.Struct, frozen=True):
-    """How a group ends on this node. The fields are those of GroupEnded."""
-
-    code: int
-    why: str = ""
-    is_closed_by_others: bool = False
-
-
-_SUCCESS = _Outcome(CODE_OK)
-
-
-class _Group(msgspec.Struct):
-    """What the machine knows of one group on this node."""
-
-    name: str
-    stage: GroupStage = GroupStage.JOINING
-    # Once this is set, the group ends as soon as its workers are gone.
-    outcome: _Outcome | None = None
-
-    # These describe the latest start of the workers.
-    start_number: int = 0
-    started_at: float = 0.0
-    nodes_in_round: int = 1
-    # The local ranks of the workers that still run.
-    alive: set[int] = set()
-    # This many workers have failed before they were told to end.
-    failures: int = 0
-    # `steps` counts the steps that this start has committed, and `reached` is the job's step number
-    # at the last of them, or 0 if unknown. A start that resumes at step 100 and fails after step
-    # 150 has 50 and 150. Both are the maximum over the workers that have ended.
-    steps: int = 0
-    reached: int = 0
-    is_killed: bool = False
-    # A worker has ended before the training was done: the group was drained, or had left the job.
-    has_departed: bool = False
-
-    # The number of the first start that has trained, or 0. A start has trained if it has committed
-    # a step or, if its script counts no steps, has run for at least the budget's `quick_s`.
-    first_trained_start: int = 0
-    # This is the cause of the last failure that MIN_HEALTHY has let pass without a restart.
-    tolerated_failure: str = ""
-
-    # In STOPPING, the workers get SIGKILL at `kill_at`. If they are still there at `abandon_at`,
-    # the group ends without waiting for them.
-    kill_at: float | None = None
-    abandon_at: float | None = None
-    # The group may ask for the next rendezvous round from this instant on.
-    pause_until: float = 0.0
-    # When the connection to the lighthouse was lost. It is None while the connection is open.
-    link_lost_at: float | None = None
-    # The group's rendezvous is closed, so there is no next rendezvous round.
-    is_closed: bool = False
-    # The operator has stopped the job, so the current workers are not started again.
-    is_last_start: bool = False
-
-    @property
-    def is_in_round(self) -> bool:
-        """Whether the group takes part in a rendezvous round, and is not about to leave it."""
-        return self.stage in (GroupStage.RUNNING, GroupStage.FINISHED)
-
-    @property
-    def has_workers_to_stop(self) -> bool:
-        return self.stage is GroupStage.RUNNING and bool(self.alive)
-
-    @property
-    def has_never_trained(self) -> bool:
-        """Whether the latest start has committed no step, and no earlier start has trained."""
-        has_trained_earlier = 0 < self.first_trained_start < self.start_number
-        return self.steps == 0 and not has_trained_earlier
-
-    @property
-    def code(self) -> int | None:
-        """The exit code that the group ends with, or None while the group is to go on."""
-        return self.outcome.code if self.outcome is not None else None
-
-
 class RestartMachine:
     """Takes events, and returns the actions to perform, in order. `Exit` is the last action."""
 
@@ -203,7 +76,7 @@ class RestartMachine:
             raise LocalProtocolError("a node needs at least one group and one worker")
         self._config = config
         self._budget = make_budget(config.budget)
-        self._groups = {name: _Group(name) for name in config.groups}
+        self._groups = {name: GroupState(name) for name in config.groups}
         self._is_draining = False
         self._has_exited = False
         # Once the training is complete, a group in PAUSING ends instead of starting again.
@@ -233,7 +106,9 @@ class RestartMachine:
         """Move this node from group `old` to group `new`, if it is waiting for a round of `old`."""
         if self._has_exited or self._groups[old].stage is not GroupStage.JOINING:
             return []
-        groups = [_Group(new) if group.name == old else group for group in self._groups.values()]
+        groups = [
+            GroupState(new) if group.name == old else group for group in self._groups.values()
+        ]
         self._groups = {group.name: group for group in groups}
         return [JoinNext(new, restarts=0)]
 
@@ -248,7 +123,7 @@ class RestartMachine:
         return actions
 
     def next_deadline(self) -> float | None:
-        deadlines = [self._deadline(group) for group in self._groups.values()]
+        deadlines = [group.deadline(self._config) for group in self._groups.values()]
         return min((at for at in deadlines if at is not None), default=None)
 
     def stage(self, group: str) -> GroupStage:
@@ -268,7 +143,9 @@ class RestartMachine:
 
     # ---- events
 
-    def _on_group_event(self, group: _Group, event: GroupEvent, now: float) -> list[RestartAction]:
+    def _on_group_event(
+        self, group: GroupState, event: GroupEvent, now: float
+    ) -> list[RestartAction]:
         match event:
             case Joined():
                 return self._on_joined(group, event, now)
@@ -285,7 +162,7 @@ class RestartMachine:
                 return self._on_closed(group, event, now)
             case JoinFailed(_, code, why):
                 if group.stage is GroupStage.JOINING:
-                    return self._end(group, _Outcome(code, why))
+                    return group.end(Outcome(code, why))
             case LinkChanged(_, is_open):
                 group.link_lost_at = None if is_open else now
             case RestartRequested():
@@ -294,26 +171,14 @@ class RestartMachine:
                 return self._on_end_requested(group, event, now)
         return []
 
-    def _on_joined(self, group: _Group, joined: Joined, now: float) -> list[RestartAction]:
+    def _on_joined(self, group: GroupState, joined: Joined, now: float) -> list[RestartAction]:
         if group.stage is not GroupStage.JOINING:
             return []
         self._budget.adopt_count(group.name, joined.restarts)
-        group.stage = GroupStage.RUNNING
-        group.start_number += 1
-        group.started_at = now
-        group.nodes_in_round = joined.size
-        group.alive = set(range(self._config.workers))
-        group.failures = 0
-        group.tolerated_failure = ""
-        group.steps = 0
-        group.reached = 0
-        group.is_killed = False
-        group.has_departed = False
-        group.kill_at = None
-        group.abandon_at = None
+        group.begin_start(self._config.workers, joined.size, now)
         return [StartWorkers(group.name, group.start_number, self._budget.restarts(group.name))]
 
-    def _on_round_over(self, group: _Group, over: RoundOver, now: float) -> list[RestartAction]:
+    def _on_round_over(self, group: GroupState, over: RoundOver, now: float) -> list[RestartAction]:
         if group.stage is GroupStage.RUNNING and group.failures:
             # Only under MIN_HEALTHY is a group still RUNNING after a failure. The restart was put
             # off until the round ends, so it is charged to the budget now.
@@ -325,18 +190,20 @@ class RestartMachine:
         # The group has ended, or is on its way to its end or to the next rendezvous round.
         return []
 
-    def _on_worker_gone(self, group: _Group, gone: WorkerGone, now: float) -> list[RestartAction]:
+    def _on_worker_gone(
+        self, group: GroupState, gone: WorkerGone, now: float
+    ) -> list[RestartAction]:
         if gone.start_number != group.start_number or gone.local_rank not in group.alive:
             return []
         group.alive.remove(gone.local_rank)
-        self._note_progress(group, gone, now)
+        group.note_progress(gone, self._config, now)
         match group.stage:
             case GroupStage.STOPPING:
                 # The group may be stopping for a restart (`group.code` is None) or for a drain. A
                 # worker that asks not to be started again overrides both with its own exit code.
                 if gone.code in NO_RESTART_CODES and group.code in (None, CODE_DRAINED):
                     assert gone.code is not None
-                    group.outcome = _Outcome(gone.code, gone.cause)
+                    group.outcome = Outcome(gone.code, gone.cause)
                 if not group.alive:
                     return self._on_all_workers_gone(group, now)
             case GroupStage.RUNNING if gone.is_clean:
@@ -345,39 +212,29 @@ class RestartMachine:
                 return self._on_failure(group, gone, now)
         return []
 
-    def _note_progress(self, group: _Group, gone: WorkerGone, now: float) -> None:
-        group.steps = max(group.steps, gone.steps or 0)
-        group.reached = max(group.reached, gone.reached)
-        group.has_departed |= gone.has_departed
-        has_run_long = now - group.started_at >= self._config.budget.quick_s
-        # A script without an es.Manager counts no steps.
-        has_trained = has_run_long if gone.steps is None else gone.steps > 0
-        if has_trained and not group.first_trained_start:
-            group.first_trained_start = group.start_number
-
-    def _on_clean_exit(self, group: _Group) -> list[RestartAction]:
+    def _on_clean_exit(self, group: GroupState) -> list[RestartAction]:
         """Finish the group on this node if this was the last of its workers."""
         if group.alive:
             return []
         if group.is_closed:
             # The group succeeds even if MIN_HEALTHY has let a failure of this node pass, since the
             # other nodes have done the work.
-            return self._end(group, _SUCCESS)
+            return group.end(SUCCESS)
         if group.failures:
             # The lighthouse will either end the rendezvous round, or close the rendezvous.
             return []
         if group.nodes_in_round == 1 and group.has_departed:
             # The rendezvous stays open, so that a spare or a new node can run this group.
-            return self._end(group, _SUCCESS)
+            return group.end(SUCCESS)
         if group.nodes_in_round == 1:
             group.is_closed = True
             close = CloseGroup(group.name, "its only node has finished")
-            return [close, *self._end(group, _SUCCESS)]
+            return [close, *group.end(SUCCESS)]
         # The lighthouse closes the rendezvous when the other nodes have finished, too.
         group.stage = GroupStage.FINISHED
         return [ReportHealth(group.name, NodeHealth.FINISHED)]
 
-    def _on_failure(self, group: _Group, gone: WorkerGone, now: float) -> list[RestartAction]:
+    def _on_failure(self, group: GroupState, gone: WorkerGone, now: float) -> list[RestartAction]:
         group.failures += 1
         why = gone.cause
         if gone.code in NO_RESTART_CODES:
@@ -402,25 +259,25 @@ class RestartMachine:
         raised = gone.raised if _counts_steps(group, gone) else ""
         return self._ask_budget(group, why, now, raised)
 
-    def _on_closed(self, group: _Group, closed: Closed, now: float) -> list[RestartAction]:
+    def _on_closed(self, group: GroupState, closed: Closed, now: float) -> list[RestartAction]:
         group.is_closed = True
         match group.stage:
             case GroupStage.RUNNING if closed.exit_code is not None:
-                return self._stop_for_good(group, _closed_by_others(closed), now)
+                return group.stop_for_good(_closed_by_others(closed), self._config, now)
             case GroupStage.RUNNING if group.failures and not group.alive:
                 # MIN_HEALTHY has let this node's failure pass, and the others have done the work.
-                return self._end(group, _SUCCESS)
+                return group.end(SUCCESS)
             case GroupStage.STOPPING if group.outcome is None:
                 group.outcome = _closed_by_others(closed)
             case GroupStage.FINISHED if closed.exit_code in (None, CODE_OK):
-                return self._end(group, _SUCCESS)
+                return group.end(SUCCESS)
             case GroupStage.FINISHED:
-                return self._end(group, _closed_by_others(closed))
+                return group.end(_closed_by_others(closed))
             case GroupStage.JOINING | GroupStage.PAUSING:
                 # A spare node was simply not needed, so it exits with 0. Any other node came too
                 # late or was about to restart, so it fails.
                 default_code = CODE_OK if closed.was_spare else CODE_FAILED
-                return self._end(group, _closed_by_others(closed, default_code))
+                return group.end(_closed_by_others(closed, default_code))
         return []
 
     def _drain(self, why: str, now: float) -> list[RestartAction]:
@@ -430,23 +287,23 @@ class RestartMachine:
         for group in self._groups.values():
             match group.stage:
                 case GroupStage.RUNNING:
-                    actions += self._stop_for_good(group, _Outcome(CODE_DRAINED, why), now)
+                    actions += group.stop_for_good(Outcome(CODE_DRAINED, why), self._config, now)
                 case GroupStage.STOPPING:
                     if group.outcome is None:
-                        group.outcome = _Outcome(CODE_DRAINED, why)
+                        group.outcome = Outcome(CODE_DRAINED, why)
                     if self._is_draining:
-                        actions += self._kill(group, now)
+                        actions += group.kill(self._config, now)
                 case GroupStage.FINISHED:
-                    actions += self._end(group, _SUCCESS)
+                    actions += group.end(SUCCESS)
                 case GroupStage.JOINING | GroupStage.PAUSING:
-                    actions += self._end(group, _Outcome(CODE_DRAINED, why))
+                    actions += group.end(Outcome(CODE_DRAINED, why))
         self._is_draining = True
         return actions
 
     # ---- the operator's orders
 
     def _on_restart_requested(
-        self, group: _Group, request: RestartRequested, now: float
+        self, group: GroupState, request: RestartRequested, now: float
     ) -> list[RestartAction]:
         is_ending = group.stage is GroupStage.STOPPING and group.outcome is not None
         if self._is_draining or group.is_last_start or is_ending:
@@ -456,16 +313,16 @@ class RestartMachine:
         group.pause_until = 0.0
         actions: list[RestartAction] = [Report(request.why, {"group": group.name})]
         if group.stage is GroupStage.ENDED:
-            self._groups[group.name] = _Group(group.name, start_number=group.start_number)
+            self._groups[group.name] = GroupState(group.name, start_number=group.start_number)
             next_round = JoinNext(group.name, self._budget.restarts(group.name))
             return [*actions, ReviveGroup(group.name), next_round]
         if group.is_in_round:
             actions += self._restart(group, now)
-        self._set_kill_deadline(group, request.within_s, now)
+        group.set_kill_deadline(request.within_s, self._config, now)
         return actions
 
     def _on_end_requested(
-        self, group: _Group, request: EndRequested, now: float
+        self, group: GroupState, request: EndRequested, now: float
     ) -> list[RestartAction]:
         if group.stage is GroupStage.ENDED:
             return []
@@ -480,28 +337,18 @@ class RestartMachine:
         actions: list[RestartAction] = (
             [] if is_ending else [Report(request.why, {"group": group.name})]
         )
-        actions += self._stop_for_good(group, group.outcome or _Outcome(CODE_OK, request.why), now)
+        actions += group.stop_for_good(
+            group.outcome or Outcome(CODE_OK, request.why), self._config, now
+        )
         # Workers that were stopping already keep their deadline, unless the order has a timeout.
         if not was_stopping or request.within_s is not None:
-            self._set_kill_deadline(group, request.within_s, now)
+            group.set_kill_deadline(request.within_s, self._config, now)
         return actions
-
-    def _set_kill_deadline(self, group: _Group, within_s: float | None, now: float) -> None:
-        """Apply an operator's timeout to workers that were asked to stop, and are not yet killed.
-
-        `within_s` can only bring the kill forward. Without it, `drain_timeout_s` applies if set.
-        """
-        if group.kill_at is None:
-            return
-        if within_s is not None:
-            group.kill_at = min(group.kill_at, now + within_s)
-        elif self._config.drain_timeout_s is not None:
-            group.kill_at = now + self._config.drain_timeout_s
 
     # ---- starting again, and giving up
 
     def _ask_budget(
-        self, group: _Group, why: str, now: float, raised: str = ""
+        self, group: GroupState, why: str, now: float, raised: str = ""
     ) -> list[RestartAction]:
         """Restart the workers after a failure if the budget allows it, and give up otherwise."""
         if group.is_closed:
@@ -516,7 +363,7 @@ class RestartMachine:
         return self._restart_after_failure(group, why, pause_s=answer, now=now)
 
     def _restart_after_failure(
-        self, group: _Group, why: str, pause_s: float, now: float
+        self, group: GroupState, why: str, pause_s: float, now: float
     ) -> list[RestartAction]:
         then = self._budget.describe(group.name)
         if pause_s >= 1:
@@ -532,21 +379,42 @@ class RestartMachine:
         return actions
 
     def _restart_for_free(
-        self, group: _Group, why: str, now: float, *, is_logged_elsewhere: bool = False
+        self, group: GroupState, why: str, now: float, *, is_logged_elsewhere: bool = False
     ) -> list[RestartAction]:
         """Restart the workers without asking the budget, since nothing has failed on this node."""
         fields: dict[str, object] = {"group": group.name, "why": why}
         report = Report("all workers start again", fields, is_debug_only=is_logged_elsewhere)
         return [report, *self._restart(group, now)]
 
-    def _restart(self, group: _Group, now: float) -> list[RestartAction]:
+    def _restart(self, group: GroupState, now: float) -> list[RestartAction]:
         """Stop the workers. Once they are gone, a group without an `outcome` starts again."""
         if group.has_workers_to_stop:
-            return self._ask_to_stop(group, now)
+            return group.ask_to_stop(self._config, now)
         return self._on_all_workers_gone(group, now)
 
+    def _on_all_workers_gone(self, group: GroupState, now: float) -> list[RestartAction]:
+        """End the group, pause, or ask for the next rendezvous round, now that no worker runs."""
+        group.kill_at = None
+        group.abandon_at = None
+        if group.outcome is not None:
+            return group.end(group.outcome)
+        if group.is_last_start:
+            return group.end(SUCCESS)
+        if now < group.pause_until:
+            group.stage = GroupStage.PAUSING
+            return []
+        group.stage = GroupStage.JOINING
+        return [JoinNext(group.name, self._budget.restarts(group.name))]
+
     def _give_up(
-        self, group: _Group, code: int, why: str, then: str, now: float, *, ends_job: bool = False
+        self,
+        group: GroupState,
+        code: int,
+        why: str,
+        then: str,
+        now: float,
+        *,
+        ends_job: bool = False,
     ) -> list[RestartAction]:
         """Tell everybody of the failure, and end the groups that it affects, on all their nodes.
 
@@ -558,112 +426,44 @@ class RestartMachine:
         actions: list[RestartAction] = [
             ReportFailure(group.name, why, then, ends_with, is_before_first_step=not group.steps)
         ]
-        outcome = _Outcome(code, f"{why}; {then}")
+        outcome = Outcome(code, f"{why}; {then}")
         for affected in self._affected_by(group):
             if affected.stage is GroupStage.ENDED:
                 continue
             if not affected.is_closed:
                 actions.append(CloseGroup(affected.name, closing_reason(code, outcome.why), code))
                 affected.is_closed = True
-            actions += self._stop_for_good(affected, outcome, now)
+            actions += affected.stop_for_good(outcome, self._config, now)
         return actions
 
-    def _affected_by(self, failed: _Group) -> list[_Group]:
+    def _affected_by(self, failed: GroupState) -> list[GroupState]:
         """Return the groups of this node that start again or end together with the failed one."""
         if self._config.policy is RestartPolicyName.ANY_FAILED:
             return list(self._groups.values())
         return [failed]
 
-    # ---- stopping workers
-
-    def _stop_for_good(self, group: _Group, outcome: _Outcome, now: float) -> list[RestartAction]:
-        """End the group with this outcome, as soon as its workers are gone."""
-        group.outcome = outcome
-        if group.has_workers_to_stop:
-            return self._ask_to_stop(group, now)
-        if group.stage is GroupStage.STOPPING:
-            return []
-        return self._end(group, outcome)
-
-    def _ask_to_stop(self, group: _Group, now: float) -> list[RestartAction]:
-        timeout_s = self._config.shutdown_timeout_s
-        if group.code == CODE_DRAINED and self._config.drain_timeout_s is not None:
-            timeout_s = self._config.drain_timeout_s
-        group.stage = GroupStage.STOPPING
-        group.kill_at = now + timeout_s
-        if timeout_s <= 0:
-            # The tick that follows this event kills the workers.
-            return []
-        return [StopWorkers(group.name, group.start_number, Stop.ASK)]
-
-    def _kill(self, group: _Group, now: float) -> list[RestartAction]:
-        if group.is_killed:
-            return []
-        group.is_killed = True
-        group.kill_at = None
-        group.abandon_at = now + self._config.abandon_after_s
-        return [StopWorkers(group.name, group.start_number, Stop.KILL)]
-
-    def _on_all_workers_gone(self, group: _Group, now: float) -> list[RestartAction]:
-        """End the group, pause, or ask for the next rendezvous round, now that no worker runs."""
-        group.kill_at = None
-        group.abandon_at = None
-        if group.outcome is not None:
-            return self._end(group, group.outcome)
-        if group.is_last_start:
-            return self._end(group, _SUCCESS)
-        if now < group.pause_until:
-            group.stage = GroupStage.PAUSING
-            return []
-        group.stage = GroupStage.JOINING
-        return [JoinNext(group.name, self._budget.restarts(group.name))]
-
-    def _end(self, group: _Group, outcome: _Outcome) -> list[RestartAction]:
-        group.stage = GroupStage.ENDED
-        group.outcome = outcome
-        group.kill_at = None
-        group.abandon_at = None
-        return [GroupEnded(group.name, outcome.code, outcome.why, outcome.is_closed_by_others)]
-
     # ---- deadlines
 
-    def _tick_group(self, group: _Group, now: float) -> list[RestartAction]:
+    def _tick_group(self, group: GroupState, now: float) -> list[RestartAction]:
         if group.kill_at is not None and now >= group.kill_at:
-            return self._kill(group, now)
+            return group.kill(self._config, now)
         if group.abandon_at is not None and now >= group.abandon_at:
             fields: dict[str, object] = {"group": group.name, "workers": sorted(group.alive)}
-            outcome = _Outcome(group.code or CODE_FAILED, _ABANDONED_TEXT)
-            return [Report("workers abandoned", fields), *self._end(group, outcome)]
+            outcome = Outcome(group.code or CODE_FAILED, _ABANDONED_TEXT)
+            return [Report("workers abandoned", fields), *group.end(outcome)]
         if group.stage is GroupStage.PAUSING and self._ends_paused_groups:
-            return self._end(group, _SUCCESS)
+            return group.end(SUCCESS)
         if group.stage is GroupStage.PAUSING and now >= group.pause_until:
             return self._on_all_workers_gone(group, now)
-        lighthouse_deadline = self._lighthouse_deadline(group)
+        lighthouse_deadline = group.lighthouse_deadline(self._config)
         if lighthouse_deadline is not None and now >= lighthouse_deadline:
             if group.stage is GroupStage.FINISHED:
-                return self._end(group, _SUCCESS)
-            return self._end(group, _Outcome(CODE_FAILED, _NO_LIGHTHOUSE_TEXT))
+                return group.end(SUCCESS)
+            return group.end(Outcome(CODE_FAILED, _NO_LIGHTHOUSE_TEXT))
         return []
 
-    def _deadline(self, group: _Group) -> float | None:
-        match group.stage:
-            case GroupStage.STOPPING:
-                return group.kill_at if group.kill_at is not None else group.abandon_at
-            case GroupStage.PAUSING:
-                return group.pause_until
-        return self._lighthouse_deadline(group)
 
-    def _lighthouse_deadline(self, group: _Group) -> float | None:
-        """Return the deadline for an unreachable lighthouse, if the group's workers are gone.
-
-        Such a group waits for news of its other nodes, and only the lighthouse can bring that.
-        """
-        if group.link_lost_at is None or not group.is_in_round or group.alive:
-            return None
-        return group.link_lost_at + self._config.lighthouse_timeout_s
-
-
-def _counts_steps(group: _Group, gone: WorkerGone) -> bool:
+def _counts_steps(group: GroupState, gone: WorkerGone) -> bool:
     """Return whether the worker's script counts steps, as a script with an es.Manager does.
 
     The script of a replica group is taken to do so, even if it failed before it made its Manager.
@@ -681,7 +481,7 @@ def _give_up_code(were_restarts_allowed: bool) -> int:
     return CODE_DO_NOT_RESTART if were_restarts_allowed else CODE_FAILED
 
 
-def _closed_by_others(closed: Closed, default_code: int = CODE_FAILED) -> _Outcome:
+def _closed_by_others(closed: Closed, default_code: int = CODE_FAILED) -> Outcome:
     """Return a group's outcome after another node or group has closed its rendezvous."""
     code = closed.exit_code if closed.exit_code is not None else default_code
-    return _Outcome(code, f"closed by {closed.reason}", is_closed_by_others=True)
+    return Outcome(code, f"closed by {closed.reason}", is_closed_by_others=True)

@@ -1,0 +1,116 @@
+"""The options of `everstep lighthouse`, and how they become the lighthouse's settings.
+
+The *lighthouse* is the server that coordinates jobs. The command itself is in cli.py.
+"""
+
+import argparse
+from argparse import Namespace
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from everstep.commands.declaration import nonempty_path, option, seconds_option
+from everstep.commands.job_options import TOKEN_FILE
+from everstep.errors import ConfigError
+from everstep.settings import addresses, receiver, spelling
+
+if TYPE_CHECKING:
+    from everstep.settings.config import LighthouseSettings
+
+LIGHTHOUSE_OPTIONS = (
+    option("--port", kind=addresses.PORT, help="The TCP port; 0 takes a free one. Default: 29520."),
+    option(
+        "--bind",
+        metavar="ADDRESS",
+        help="The address to listen on. Any but loopback needs a token. Default: 127.0.0.1.",
+    ),
+    option(
+        "--min-replicas",
+        kind=spelling.COUNT,
+        metavar="N",
+        help="Commit no step with fewer replica groups. Default: 1.",
+    ),
+    seconds_option("--join-timeout", "How long a new job waits for missing groups. Default: 10."),
+    seconds_option("--heartbeat-timeout", "How long a group may be silent. Default: 2."),
+    option(
+        "--state-dir", type=nonempty_path, metavar="PATH", help="The folder for the jobs' journals."
+    ),
+    option(
+        "--state",
+        kind=spelling.BARE,
+        metavar="URL",
+        help="Keep the journals at etcd://HOST:PORT/PREFIX, shared with other lighthouses.",
+    ),
+    TOKEN_FILE,
+    seconds_option(
+        "--stuck-timeout", "How long one group may keep all others waiting. Default: learned."
+    ),
+    option("--tls-cert", type=nonempty_path, metavar="PATH", help="The TLS certificate, as PEM."),
+    option("--tls-key", type=nonempty_path, metavar="PATH", help="The certificate's key, as PEM."),
+    option(
+        "--job",
+        kind=spelling.NAME,
+        action="append",
+        dest="jobs",
+        help="Serve only this job. Repeat the option for several jobs.",
+    ),
+    option(
+        "--notify",
+        metavar="URL|COMMAND",
+        help="Notify of all jobs, as `everstep run` does of one. Default: EVERSTEP_NOTIFY.",
+    ),
+    option(
+        "--notify-goodput",
+        kind=receiver.SHARE,
+        metavar="SHARE",
+        help="Notify when an hour's goodput falls below this. Default: 0.8.",
+    ),
+    option(
+        "--log-format",
+        kind=spelling.WORD,
+        choices=("text", "json"),
+        default="text",
+        help="The format of the log on stderr. Default: text.",
+    ),
+    option("--crash-loop-limit", dest="former_limit", kind=spelling.COUNT, help=argparse.SUPPRESS),
+)
+
+
+def lighthouse_settings(args: Namespace, environ: Mapping[str, str]) -> "LighthouseSettings":
+    """Return the settings that the parsed options ask for. Raises ConfigError."""
+    # This is imported late, so that `--help` answers at once.
+    from everstep.settings.config import LighthouseSettings, job_token
+
+    # Most options are named like a field of LighthouseSettings. An option that was not given is
+    # None, and is left out so that the field's default applies.
+    given = {name: value for name, value in vars(args).items() if value is not None}
+    given["jobs"] = tuple(given.get("jobs", ()))
+    given |= _where_to_listen(args.bind, args.port)
+    if args.notify is None:
+        from_environment = environ.get(receiver.VARIABLE, "")
+        given["notify"] = receiver.receiver(from_environment, receiver.VARIABLE)
+    else:
+        given["notify"] = receiver.receiver(args.notify, "--notify")
+    fields = {
+        name: value
+        for name, value in given.items()
+        if name in LighthouseSettings.__dataclass_fields__
+    }
+    return LighthouseSettings(token=job_token(token_file=args.token_file), **fields)
+
+
+def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
+    """Split the value of `--bind`, which may be HOST, HOST:PORT or PORT, into `bind` and `port`.
+
+    The result has the key `port` only if `--bind` names a port. Otherwise `--port` still applies.
+    """
+    if bind is None:
+        return {}
+    # These two values go to LighthouseSettings as typed. It rejects "", and reads "0" as 0.0.0.0.
+    if spelling.unquoted(bind) in ("", "0"):
+        return {"bind": bind}
+    address = addresses.ADDRESS.parse(bind, "--bind")
+    if address.port is None:
+        return {"bind": address.host}
+    if port not in (None, address.port):
+        raise ConfigError(f"--bind {bind} and --port {port} name two ports; give one of them")
+    return {"bind": address.host, "port": address.port}

@@ -1,0 +1,109 @@
+"""The subcommands of `everstep` that change a running job, such as `stop`, `restart` and `drain`.
+
+Each sends a request to the job's lighthouse, the server that coordinates it, and prints the answer.
+A function's docstring is its help text. Imports are inside the functions, so that `--help` answers
+at once. cli.py lists the commands.
+"""
+
+from argparse import Namespace
+
+from everstep.commands.declaration import command, option, print_line
+from everstep.commands.job_options import JOB_OPTIONS, target_of
+from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
+from everstep.errors import ConfigError
+from everstep.settings import spelling
+
+GROUP = option(
+    "group", kind=spelling.NAME, help="The replica group's id, as `everstep status` shows it."
+)
+OPTIONAL_GROUP = option(
+    "group",
+    nargs="?",
+    kind=spelling.NAME,
+    help="The replica group's id. A job without replica groups needs none.",
+)
+FORCE = option(
+    "--force", action="store_true", help="Do it even if no other group has the job's state."
+)
+
+
+def _send_request(args: Namespace, request: str, **query: str) -> None:
+    """Send an operator's request to the lighthouse, and print its answer."""
+    from everstep.link.operate import ask
+
+    print_line(ask(target_of(args), request, **query))
+
+
+@command(GROUP, *JOB_OPTIONS)
+def drain(args: Namespace) -> None:
+    """Let a group leave after its current step, or give up a group that is missing."""
+    _send_request(args, "drain", group=args.group)
+
+
+@command(GROUP, *JOB_OPTIONS)
+def admit(_: Namespace) -> None:
+    """Do nothing: a group that is started again may always join."""
+    say_outdated("everstep admit", NO_CRASH_LOOPS)
+
+
+@command(*JOB_OPTIONS)
+def stop(args: Namespace) -> None:
+    """Stop a job after its current step. A Checkpointer saves first."""
+    _send_request(args, "stop")
+
+
+@command(OPTIONAL_GROUP, FORCE, *JOB_OPTIONS)
+def restart(args: Namespace) -> None:
+    """Start a group again that hangs or was given up."""
+    _send_request(args, "restart", group=args.group or "", force=str(int(args.force)))
+
+
+@command(OPTIONAL_GROUP, FORCE, *JOB_OPTIONS)
+def kill(args: Namespace) -> None:
+    """Kill a worker of a group, to see how the job survives that."""
+    _send_request(args, "kill", group=args.group or "", force=str(int(args.force)))
+
+
+@command(GROUP, *JOB_OPTIONS)
+def keep(args: Namespace) -> None:
+    """If a job has two states, keep this group's. The other groups copy it."""
+    _send_request(args, "keep", group=args.group)
+
+
+@command(*JOB_OPTIONS)
+def force_lead(args: Namespace) -> None:
+    """Let one node run the lighthouse though most voting nodes are off for good."""
+    _send_request(args, "force-lead")
+
+
+@command(*JOB_OPTIONS)
+def new_history(args: Namespace) -> None:
+    """Discard the state in the groups' memory, so that the job resumes from its checkpoint."""
+    _send_request(args, "new-history")
+
+
+@command(
+    option(
+        "order", nargs="?", kind=spelling.WORD, choices=("admit",), help="Let a node join again."
+    ),
+    option("node", nargs="?", kind=spelling.NAME, help="Which one, as `everstep nodes` shows it."),
+    *JOB_OPTIONS,
+)
+def nodes(args: Namespace) -> None:
+    """List a job's excluded nodes, or admit one again."""
+    from everstep.link.operate import job_status
+
+    if args.order:
+        if not args.node:
+            raise ConfigError("which node? `everstep nodes` lists the excluded nodes")
+        _send_request(args, "admit-node", node=args.node)
+        return
+    target = target_of(args)
+    excluded = job_status(target)["excluded_nodes"]
+    for node, reason in excluded.items():
+        print_line(f"{node}  excluded  ({reason})")
+    if not excluded:
+        print_line("no node is excluded")
+        return
+    admit = target.command("nodes", "admit", next(iter(excluded)))
+    print_line(f"Repair it, then let it in again: {admit}")

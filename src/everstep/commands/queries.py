@@ -1,0 +1,196 @@
+"""The subcommands of `everstep` that show a job, such as `status`, `why` and `events`.
+
+They ask the job's lighthouse, the server that coordinates it. For a job that has ended, `jobs`,
+`why` and `report` read what was kept on this machine. status.py lays out the tables.
+
+A function's docstring is its help text. Imports are inside the functions, so that `--help` answers
+at once. cli.py lists the commands.
+"""
+
+import contextlib
+import shutil
+import sys
+from argparse import Namespace
+
+from everstep.commands.declaration import command, nonempty_path, option, print_line
+from everstep.commands.job_options import (
+    JOB_OPTIONS,
+    LIGHTHOUSE,
+    TLS_CA,
+    TOKEN_FILE,
+    is_lighthouse_given,
+    target_of,
+)
+from everstep.core.commands import option_words
+from everstep.errors import ConfigError
+from everstep.settings import addresses, spelling
+
+JSON = option("--json", action="store_true", help="Print all details as JSON.")
+
+
+@command(
+    option("-f", "--follow", action="store_true", help="Keep printing new events."),
+    option(
+        "--after",
+        metavar="CURSOR",
+        kind=spelling.BARE,
+        default="oldest",
+        help="Start after this cursor. Default: `oldest`.",
+    ),
+    JSON,
+    *JOB_OPTIONS,
+)
+def events(args: Namespace) -> None:
+    """Print a job's events, such as joins, failures and recoveries."""
+    import msgspec
+
+    from everstep.link.operate import Subscription
+    from everstep.link.subscribe import line
+
+    with (
+        contextlib.suppress(KeyboardInterrupt),
+        Subscription(target_of(args), after=args.after, follow=args.follow) as subscription,
+    ):
+        for event in subscription:
+            print_line(msgspec.json.encode(event).decode() if args.json else line(event))
+
+
+@command(JSON, *JOB_OPTIONS)
+def status(args: Namespace) -> None:
+    """Show whether a job is training, and the state of each group."""
+    import json
+
+    from everstep.commands import status as status_view
+    from everstep.core.status import explanation
+    from everstep.link.operate import job_status
+
+    target = target_of(args)
+    found = job_status(target)
+    if args.json:
+        print_line(json.dumps(found))
+        return
+    summary = found["summary"]
+    width = shutil.get_terminal_size().columns
+    print_line(f"{status_view.in_colour(summary)}\n\n{status_view.groups_table(summary, width)}")
+    for paragraph in explanation.troubles(summary, option_words(**target.options)):
+        print_line(f"\n{paragraph}")
+    print_line(f"\n{explanation.title(summary)}")
+    # "doors" lists the agents that can run the lighthouse, leader first. Without failover there
+    # are none.
+    if doors := found.get("doors"):
+        leader, *successors = doors
+        print_line(
+            f"lighthouse: {leader}; could move to: {', '.join(successors) or 'no other node'}"
+        )
+
+
+@command(JSON, LIGHTHOUSE, TOKEN_FILE, TLS_CA)
+def jobs(args: Namespace) -> None:
+    """List the jobs that run or have ended, on this machine or at a lighthouse."""
+    import json
+
+    from everstep.commands import status as status_view
+    from everstep.link import local_jobs
+    from everstep.link.local_lighthouses import LocalLighthouse
+    from everstep.link.operate import lighthouse_status
+
+    jobs_without_status: list[LocalLighthouse] = []
+    if is_lighthouse_given(args):
+        # `target_of` reads `args.job`, but this command has no option `--job`.
+        args.job = None
+        served_jobs = lighthouse_status(target_of(args))["jobs"]
+        summaries = [job["summary"] for job in served_jobs.values()]
+    else:
+        summaries, jobs_without_status = local_jobs.all_jobs(args.token_file)
+    if args.json:
+        print_line(json.dumps(summaries))
+    elif summaries:
+        print_line(status_view.jobs_table(summaries, shutil.get_terminal_size((200, 24)).columns))
+    elif not jobs_without_status:
+        print_line("no job runs or has ended here")
+    for local in jobs_without_status:
+        sys.stderr.write(
+            f"job {local.job_id} runs at {local.url}, but gave no status. If it has a token of its "
+            "own, set EVERSTEP_TOKEN or give --token-file\n"
+        )
+
+
+@command(*JOB_OPTIONS)
+def top(args: Namespace) -> None:
+    """Show a live view of a job, until Ctrl-C."""
+    from everstep.commands import status as status_view
+
+    status_view.top(target_of(args))
+
+
+@command(
+    option("group", nargs="?", kind=spelling.NAME, help="Explain only this replica group."),
+    *JOB_OPTIONS,
+)
+def why(args: Namespace) -> None:
+    """Explain how a job or one of its groups does, and what to do."""
+    from everstep.commands import status as status_view
+    from everstep.link import local_jobs
+    from everstep.link.operate import job_status
+    from everstep.settings.config import named_job
+
+    job = named_job(args.job)
+    if args.group is None and not _has_lighthouse(args, job):
+        print_line(status_view.why_of_ended_job(local_jobs.last_ended(job)))
+        return
+    target = target_of(args)
+    summary = job_status(target)["summary"]
+    if args.group is None:
+        print_line(status_view.why_of_job(summary, target))
+    else:
+        print_line(status_view.why(summary, args.group, target))
+
+
+@command(option("file", type=nonempty_path, help="Where to write it."), *JOB_OPTIONS)
+def report(args: Namespace) -> None:
+    """Save a job's web page as one HTML file."""
+    from everstep.link import local_lighthouses
+    from everstep.link.operate import job_report
+    from everstep.settings.config import named_job
+
+    job = named_job(args.job)
+    is_live = _has_lighthouse(args, job)
+    text = job_report(target_of(args)) if is_live else local_lighthouses.kept_report(job)
+    try:
+        args.file.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise ConfigError(f"cannot write {args.file}: {error.strerror}") from error
+
+
+@command(
+    option(
+        "--operate", action="store_true", help="Print a key that can also drain, admit and stop."
+    ),
+    *JOB_OPTIONS,
+)
+def page(args: Namespace) -> None:
+    """Print the address of a job's web page, with a key if it needs one."""
+    from urllib.parse import quote
+
+    from everstep.link.auth import http_key
+    from everstep.link.operate import lighthouse_status
+
+    target = target_of(args)
+    if addresses.as_page(target.url) is not None:
+        # The given address ends in /jobs/NAME, so the user may have passed a job's web page instead
+        # of the lighthouse. But a proxy may also serve a lighthouse at such a path. So we request
+        # the status. For a web page, the request raises an error that explains the mistake.
+        lighthouse_status(target)
+    token = target.credentials.token
+    key = ""
+    if token is not None:
+        key = "#key=" + http_key(token, "operate" if args.operate else "read")
+    for url in target.urls:
+        print_line(f"{url}/jobs/{quote(target.credentials.job_id, safe='')}{key}")
+
+
+def _has_lighthouse(args: Namespace, job: str | None) -> bool:
+    """Return whether the user has named a lighthouse, or one runs for the job on this machine."""
+    from everstep.link import local_lighthouses
+
+    return is_lighthouse_given(args) or bool(local_lighthouses.running(job))

@@ -1,0 +1,218 @@
+"""The state of one replica group on one node, and the steps by which its workers are stopped.
+
+The state machine of restart_policy.py keeps a GroupState for each group of the node, and decides
+when the group stops or starts again. Methods that return actions leave it to that machine's caller
+to perform them. A *start* is one life of a group's workers. A group is in one of these stages:
+
+    JOINING    The node has asked for the next rendezvous round. No worker runs.
+    RUNNING    The workers were started. Some of them may have ended since.
+    STOPPING   The workers were signalled to end. What happens afterwards is decided already.
+    PAUSING    No worker runs. The node asks for the next rendezvous round after a pause.
+    FINISHED   All workers of this node have ended cleanly, and other nodes are still at work.
+    ENDED      The group has ended on this node, with an exit code. Only an operator revives it.
+
+Workers are stopped in up to three steps. They are asked to end, they are killed at `kill_at`, and
+from `abandon_at` on the group no longer waits for them.
+"""
+
+import enum
+
+import msgspec
+
+from everstep.core.restarts.restart_config import RestartConfig
+from everstep.core.restarts.restart_events import (
+    CODE_DRAINED,
+    CODE_OK,
+    GroupEnded,
+    RestartAction,
+    Stop,
+    StopWorkers,
+    WorkerGone,
+)
+
+
+class GroupStage(enum.Enum):
+    """How far one group is on this node. The top of this file explains the stages."""
+
+    JOINING = "joining"
+    RUNNING = "running"
+    STOPPING = "stopping"
+    PAUSING = "pausing"
+    FINISHED = "finished"
+    ENDED = "ended"
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """How a group ends on this node. The fields are those of GroupEnded."""
+
+    code: int
+    why: str = ""
+    is_closed_by_others: bool = False
+
+
+SUCCESS = Outcome(CODE_OK)
+
+
+class GroupState(msgspec.Struct):
+    """What the machine knows of one group on this node."""
+
+    name: str
+    stage: GroupStage = GroupStage.JOINING
+    # Once this is set, the group ends as soon as its workers are gone.
+    outcome: Outcome | None = None
+
+    # These describe the latest start of the workers.
+    start_number: int = 0
+    started_at: float = 0.0
+    nodes_in_round: int = 1
+    # The local ranks of the workers that still run.
+    alive: set[int] = set()
+    # This many workers have failed before they were told to end.
+    failures: int = 0
+    # `steps` counts the steps that this start has committed, and `reached` is the job's step number
+    # at the last of them, or 0 if unknown. A start that resumes at step 100 and fails after step
+    # 150 has 50 and 150. Both are the maximum over the workers that have ended.
+    steps: int = 0
+    reached: int = 0
+    is_killed: bool = False
+    # A worker has ended before the training was done: the group was drained, or had left the job.
+    has_departed: bool = False
+
+    # The number of the first start that has trained, or 0. A start has trained if it has committed
+    # a step or, if its script counts no steps, has run for at least the budget's `quick_s`.
+    first_trained_start: int = 0
+    # This is the cause of the last failure that MIN_HEALTHY has let pass without a restart.
+    tolerated_failure: str = ""
+
+    # In STOPPING, the workers get SIGKILL at `kill_at`. If they are still there at `abandon_at`,
+    # the group ends without waiting for them.
+    kill_at: float | None = None
+    abandon_at: float | None = None
+    # The group may ask for the next rendezvous round from this instant on.
+    pause_until: float = 0.0
+    # When the connection to the lighthouse was lost. It is None while the connection is open.
+    link_lost_at: float | None = None
+    # The group's rendezvous is closed, so there is no next rendezvous round.
+    is_closed: bool = False
+    # The operator has stopped the job, so the current workers are not started again.
+    is_last_start: bool = False
+
+    @property
+    def is_in_round(self) -> bool:
+        """Whether the group takes part in a rendezvous round, and is not about to leave it."""
+        return self.stage in (GroupStage.RUNNING, GroupStage.FINISHED)
+
+    @property
+    def has_workers_to_stop(self) -> bool:
+        return self.stage is GroupStage.RUNNING and bool(self.alive)
+
+    @property
+    def has_never_trained(self) -> bool:
+        """Whether the latest start has committed no step, and no earlier start has trained."""
+        has_trained_earlier = 0 < self.first_trained_start < self.start_number
+        return self.steps == 0 and not has_trained_earlier
+
+    @property
+    def code(self) -> int | None:
+        """The exit code that the group ends with, or None while the group is to go on."""
+        return self.outcome.code if self.outcome is not None else None
+
+    # ---- one start of the workers
+
+    def begin_start(self, workers: int, nodes_in_round: int, now: float) -> None:
+        """Enter RUNNING with this many new workers, and forget the previous start."""
+        self.stage = GroupStage.RUNNING
+        self.start_number += 1
+        self.started_at = now
+        self.nodes_in_round = nodes_in_round
+        self.alive = set(range(workers))
+        self.failures = 0
+        self.tolerated_failure = ""
+        self.steps = 0
+        self.reached = 0
+        self.is_killed = False
+        self.has_departed = False
+        self.kill_at = None
+        self.abandon_at = None
+
+    def note_progress(self, gone: WorkerGone, config: RestartConfig, now: float) -> None:
+        """Take note of how far a worker that has ended had trained."""
+        self.steps = max(self.steps, gone.steps or 0)
+        self.reached = max(self.reached, gone.reached)
+        self.has_departed |= gone.has_departed
+        has_run_long = now - self.started_at >= config.budget.quick_s
+        # A script without an es.Manager counts no steps.
+        has_trained = has_run_long if gone.steps is None else gone.steps > 0
+        if has_trained and not self.first_trained_start:
+            self.first_trained_start = self.start_number
+
+    # ---- stopping workers
+
+    def stop_for_good(
+        self, outcome: Outcome, config: RestartConfig, now: float
+    ) -> list[RestartAction]:
+        """End the group with this outcome, as soon as its workers are gone."""
+        self.outcome = outcome
+        if self.has_workers_to_stop:
+            return self.ask_to_stop(config, now)
+        if self.stage is GroupStage.STOPPING:
+            return []
+        return self.end(outcome)
+
+    def ask_to_stop(self, config: RestartConfig, now: float) -> list[RestartAction]:
+        timeout_s = config.shutdown_timeout_s
+        if self.code == CODE_DRAINED and config.drain_timeout_s is not None:
+            timeout_s = config.drain_timeout_s
+        self.stage = GroupStage.STOPPING
+        self.kill_at = now + timeout_s
+        if timeout_s <= 0:
+            # The tick that follows this event kills the workers.
+            return []
+        return [StopWorkers(self.name, self.start_number, Stop.ASK)]
+
+    def kill(self, config: RestartConfig, now: float) -> list[RestartAction]:
+        if self.is_killed:
+            return []
+        self.is_killed = True
+        self.kill_at = None
+        self.abandon_at = now + config.abandon_after_s
+        return [StopWorkers(self.name, self.start_number, Stop.KILL)]
+
+    def set_kill_deadline(self, within_s: float | None, config: RestartConfig, now: float) -> None:
+        """Apply an operator's timeout to workers that were asked to stop, and are not yet killed.
+
+        `within_s` can only bring the kill forward. Without it, `drain_timeout_s` applies if set.
+        """
+        if self.kill_at is None:
+            return
+        if within_s is not None:
+            self.kill_at = min(self.kill_at, now + within_s)
+        elif config.drain_timeout_s is not None:
+            self.kill_at = now + config.drain_timeout_s
+
+    def end(self, outcome: Outcome) -> list[RestartAction]:
+        self.stage = GroupStage.ENDED
+        self.outcome = outcome
+        self.kill_at = None
+        self.abandon_at = None
+        return [GroupEnded(self.name, outcome.code, outcome.why, outcome.is_closed_by_others)]
+
+    # ---- deadlines
+
+    def deadline(self, config: RestartConfig) -> float | None:
+        """Return when the machine must look at this group again, even if no event comes."""
+        match self.stage:
+            case GroupStage.STOPPING:
+                return self.kill_at if self.kill_at is not None else self.abandon_at
+            case GroupStage.PAUSING:
+                return self.pause_until
+        return self.lighthouse_deadline(config)
+
+    def lighthouse_deadline(self, config: RestartConfig) -> float | None:
+        """Return the deadline for an unreachable lighthouse, if the group's workers are gone.
+
+        Such a group waits for news of its other nodes, and only the lighthouse can bring that.
+        """
+        if self.link_lost_at is None or not self.is_in_round or self.alive:
+            return None
+        return self.link_lost_at + config.lighthouse_timeout_s

@@ -1,0 +1,41 @@
+"""The rules by which a node restarts its workers, as the options of `everstep run` set them.
+
+launcher/agent.py fills in a RestartConfig, and the state machine of restart_policy.py follows it.
+To *drain* a node is to ask it to end, for example by a signal.
+"""
+
+import enum
+
+import msgspec
+
+from everstep.core.restarts.budget import BudgetPolicy
+
+
+class RestartPolicyName(str, enum.Enum):
+    """The policies that say which workers start again when one has failed."""
+
+    # All workers of the job start again, as under torchrun.
+    ANY_FAILED = "any-failed"
+    # All workers start again, but only once fewer than `min_healthy` nodes are free of failures.
+    # The lighthouse signals that by ending the rendezvous round.
+    MIN_HEALTHY = "min-healthy"
+    # The workers of the failed replica group start again, on all its nodes. The others never stop.
+    GROUP = "group"
+
+
+class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The groups of one node, and the rules for their restarts."""
+
+    groups: tuple[str, ...]
+    # Each group has this many workers on this node.
+    workers: int
+    policy: RestartPolicyName
+    budget: BudgetPolicy
+    # Workers have this long from Stop.ASK to Stop.KILL.
+    shutdown_timeout_s: float = 30.0
+    # If this is set, it replaces `shutdown_timeout_s` when the node is drained.
+    drain_timeout_s: float | None = None
+    # If workers still live this long after Stop.KILL, their group ends without waiting for them.
+    abandon_after_s: float = 30.0
+    # Once a group's workers are gone, it ends if the lighthouse has been unreachable for this long.
+    lighthouse_timeout_s: float = 60.0

@@ -1,0 +1,79 @@
+"""Decides what a signal to the agent (a node's `everstep run`) means for its workers.
+
+The first signal *drains* the node: its workers are asked to leave, and are not restarted. The
+second signal kills them.
+
+A *notice* is a signal that announces a shutdown in advance (`sbatch --signal=USR1@120`). It begins
+the drain too, but does not count towards the kill. Suppose that Slurm sends the notice SIGUSR1, and
+SIGTERM later. The notice begins the drain, and the SIGTERM adds nothing. Only one more signal after
+that kills the workers.
+"""
+
+import contextlib
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from types import FrameType
+
+from everstep.core.restarts.restart_events import DrainRequested
+from everstep.launcher.settings import JobSettings
+
+# If a signal ends a program, a shell reports this base plus the signal's number as the exit code.
+SIGNAL_CODE_BASE = 128
+
+
+class AgentSignals:
+    """Handles the agent's signals, remembers them, and passes events to `on_event`."""
+
+    def __init__(self, settings: JobSettings, on_event: Callable[[DrainRequested], None]) -> None:
+        self._on_event = on_event
+        self._signals_to_handle = settings.options.signals_to_handle
+        # Only replica groups can make use of a notice, since they leave at a step boundary.
+        self._notice_signals = (signal.SIGUSR1,) if settings.replica_groups else ()
+        # True once a handled signal has arrived, even if it was only a notice.
+        self.was_signalled = False
+        # The signals that have arrived, without the notices.
+        self._non_notice_signals: list[int] = []
+
+    @property
+    def first_non_notice(self) -> int | None:
+        """The first signal that has arrived and was no notice, if there is one."""
+        return self._non_notice_signals[0] if self._non_notice_signals else None
+
+    @property
+    def is_kill_requested(self) -> bool:
+        """Whether a second signal has arrived, which kills the workers. Notices do not count."""
+        return len(self._non_notice_signals) > 1
+
+    def exit_code_after_kill(self) -> int:
+        """Return the exit code that says that the last signal has ended this process too."""
+        return SIGNAL_CODE_BASE + self._non_notice_signals[-1]
+
+    @contextlib.contextmanager
+    def handled(self) -> Iterator[None]:
+        """Let signals drain this node while the block runs, if this is the main thread."""
+        if threading.current_thread() is not threading.main_thread():
+            yield
+            return
+        # `nohup` ignores SIGHUP so that training outlives the terminal. It must stay ignored.
+        ignored = {signal.SIGHUP} if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else set()
+        handled = {*self._signals_to_handle, *self._notice_signals} - ignored
+        previous_handlers = {number: signal.signal(number, self._on_signal) for number in handled}
+        try:
+            yield
+        finally:
+            for number, handler in previous_handlers.items():
+                signal.signal(number, handler)
+
+    def _on_signal(self, number: int, _: FrameType | None) -> None:
+        is_first = not self.was_signalled
+        self.was_signalled = True
+        if number == signal.SIGHUP and not is_first:
+            # When a terminal closes, the kernel sends one SIGHUP and the shell another. The second
+            # must not kill workers that are still saving.
+            return
+        if number not in self._notice_signals:
+            self._non_notice_signals.append(number)
+        # The first DrainRequested asks the workers to leave, and a second one kills them.
+        if is_first or self.is_kill_requested:
+            self._on_event(DrainRequested(signal.Signals(number).name))

@@ -1,0 +1,171 @@
+"""The course of `everstep run` on one node, from its settings to its exit code.
+
+cli.py calls `run`. That finds or starts the *lighthouse*, the server that coordinates the job. It
+then settles which replica groups this node runs, and has an Agent (agent.py) run their workers.
+There are three cases:
+
+- The command line names the groups, or their number.
+- With `--replica-groups auto` each node is a group, or each worker if the job has only one node
+  (automatic_groups.py).
+- Otherwise the job is a *plain world*: it has no replica groups, as under torchrun. If its script
+  asks for them, the world is *regrouped*: the first Agent stops the workers, and a second one
+  starts them again as automatic groups.
+"""
+
+import contextlib
+import dataclasses
+import logging
+import os
+import tempfile
+from pathlib import Path
+
+from everstep.core.restarts.budget import BudgetPolicy
+from everstep.core.restarts.restart_events import CODE_OK
+from everstep.errors import ConfigError, RendezvousEnded
+from everstep.launcher import automatic_groups
+from everstep.launcher.agent import Agent, link_target
+from everstep.launcher.cordon import cordon_if_excluded
+from everstep.launcher.embedded import (
+    url_for_named_groups,
+    url_for_workers,
+    wait_for_other_nodes,
+    with_token,
+)
+from everstep.launcher.failover import Access, access_to_lighthouse
+from everstep.launcher.failover_news import log_which_node_is_needed
+from everstep.launcher.notifier import Notifier
+from everstep.launcher.settings import JobSettings, RunAs
+from everstep.launcher.start_checks import check_start
+from everstep.launcher.starter import Standbys, Starter
+from everstep.launcher.worker_variables import common_environment
+from everstep.link.seat import SeatClient
+from everstep.monitor.reader import Monitor
+
+STANDBYS_MAX = 8
+
+log = logging.getLogger("everstep.launcher")
+
+
+def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
+    """Run this node's share of the job to its end, and return the exit code.
+
+    If this is the main thread, a signal drains the node: its workers leave, and are not restarted.
+    `budget` sets the pace of restarts, and `settings` their maximum number. Raises ConfigError.
+    """
+    if settings.run_as is RunAs.SCRIPT:
+        _check_script(settings.options.script)
+    check_start(settings)
+    settings = with_token(settings)
+    with (
+        access_to_lighthouse(settings) as access,
+        cordon_if_excluded(settings, lambda: link_target(settings, access.url)),
+        Notifier(
+            settings, link_target(settings, access.url), hosted=lambda: access.hosted
+        ).running() as notifier,
+    ):
+        lighthouse = access.url
+        settings = dataclasses.replace(settings, meeting=access.meeting)
+        if settings.has_automatic_groups:
+            why = "--replica-groups auto"
+        else:
+            # Run a plain world, or the groups that the command line names.
+            if settings.replica_groups:
+                log_which_node_is_needed(settings)
+            if settings.replica_groups and access.hosted is not None:
+                with automatic_groups.leaving_on_signals(settings):
+                    lighthouse = url_for_named_groups(settings, lighthouse, access.hosted)
+            code = _run_agent(settings, budget, lighthouse, notifier)
+            # A code of None means that the script has asked for replica groups.
+            if code is not None:
+                return code
+            why = (
+                "this script trains copies of one model, so its workers start again with "
+                "--replica-groups auto"
+            )
+        # The option or the script has asked for automatic groups.
+        log.info("%s: %s", why, automatic_groups.described(settings))
+        if automatic_groups.has_several_nodes(settings):
+            log_which_node_is_needed(settings)
+            access.regroup()
+            notifier.follow(link_target(settings, access.url))
+            code = _run_as_group(settings, budget, access, notifier)
+            if code == CODE_OK and access.hosted is not None:
+                wait_for_other_nodes(access.hosted)
+        else:
+            worker_groups = automatic_groups.groups_of_workers(settings)
+            code = _run_agent(worker_groups, budget, lighthouse, notifier)
+        assert code is not None, "only a world is regrouped"
+        return code
+
+
+def _run_as_group(
+    world: JobSettings,
+    budget: BudgetPolicy | None,
+    access: Access,
+    notifier: Notifier,
+) -> int | None:
+    """Wait until the lighthouse gives this node a group number (its seat), and run that group."""
+    lighthouse = access.url
+    seats = automatic_groups.seat_client(world, link_target(world, lighthouse))
+    with seats:
+        try:
+            with automatic_groups.leaving_on_signals(world):
+                seat = seats.wait_for_seat()
+        except RendezvousEnded as ended:
+            log.info("this node was not needed: %s", ended)
+            return CODE_OK
+        log.info("this node is replica group %d; the job has %d", seat.number, seat.groups)
+        if access.hosted is not None:
+            lighthouse = url_for_workers(lighthouse, access.hosted, world.options.local_addr)
+        node_group = automatic_groups.group_of_node(world, seat)
+        code = _run_agent(node_group, budget, lighthouse, notifier, seats)
+        # The training is complete if the job has ended, unless an operator has stopped it.
+        access.is_complete = seats.closed is not None and not seats.closed.is_stopped
+        return code
+
+
+def _run_agent(
+    settings: JobSettings,
+    budget: BudgetPolicy | None,
+    lighthouse: str,
+    notifier: Notifier,
+    seats: SeatClient | None = None,
+) -> int | None:
+    """Run an Agent. Return its exit code, or None if the job must restart as replica groups."""
+    settings = dataclasses.replace(settings, environment=common_environment(settings))
+    with contextlib.ExitStack() as stack:
+        folder = stack.enter_context(
+            tempfile.TemporaryDirectory(prefix="everstep-agent-", ignore_cleanup_errors=True)
+        )
+        starter = stack.enter_context(contextlib.closing(_make_starter(settings)))
+        monitor = stack.enter_context(Monitor(settings.monitor))
+        agent = Agent(settings, budget, lighthouse, starter, monitor, Path(folder), notifier, seats)
+        with agent.signals.handled():
+            return agent.run()
+
+
+def _check_script(path: str) -> None:
+    if not os.path.exists(path):
+        module = "" if path.endswith(".py") else f", or say `-m {path}` if it is a module"
+        raise ConfigError(f"there is no script {path} in {os.getcwd()}: correct its path{module}")
+    if os.path.isdir(path) and not os.path.exists(os.path.join(path, "__main__.py")):
+        raise ConfigError(
+            f"{path} is a folder without a __main__.py: give the path of the script in it"
+        )
+
+
+def _make_starter(settings: JobSettings) -> Starter:
+    """Return the Starter, with up to one standby (a preloaded interpreter) for each worker."""
+    workers = settings.workers_on_node
+    preload = ["torch"]
+    if settings.replica_groups:
+        # Workers of replica groups need these slow imports. Every optimizer imports torch._dynamo.
+        preload += ["everstep.train.manager", "torch._dynamo"]
+    is_script = settings.run_as is RunAs.SCRIPT
+    search_path = str(Path(settings.options.script).resolve().parent) if is_script else os.getcwd()
+    standbys = Standbys(
+        count=min(STANDBYS_MAX, workers) if settings.use_standbys else 0,
+        preload=(*preload, *settings.options.preload),
+        search_path=search_path,
+    )
+    return Starter(settings.python, standbys)
