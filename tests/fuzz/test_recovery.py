@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError, StateMismatch
 from everstep.recovery import Limits, Snapshot
 from everstep.recovery.fit import check_fit
-from everstep.recovery.http_fetch import ID_BYTES
+from everstep.recovery.http_requests import ID_BYTES
 from everstep.recovery.manifest import VERSION, Manifest, build, decode, encode
 from tests.fuzz.damage import packed, spoiled
 from tests.fuzz.rounds import Fuzz, rounds

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError
 from everstep.recovery import Snapshot
-from everstep.recovery.http_fetch import ID_BYTES, POLL_S
+from everstep.recovery.donor_pool import POLL_S
+from everstep.recovery.http_requests import ID_BYTES
 from everstep.recovery.manifest import encode
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import (

@@ -42,8 +42,8 @@ signal.raise_signal(signal.SIGTERM)
 """
 
 STUCK = """
-from everstep.engine.presence import _end_script
-_end_script("of " + "x" * 200_000)
+from everstep.engine.stuck_exit import end_stuck_script
+end_stuck_script("of " + "x" * 200_000)
 """
 
 

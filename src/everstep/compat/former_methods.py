@@ -15,7 +15,7 @@ from everstep.engine.engine import AllReduce, Engine
 from everstep.engine.journal import Reduction
 from everstep.engine.live_state import Checkpoints, LiveState
 from everstep.engine.sample_sources import Samples
-from everstep.engine.stepper import StepResult
+from everstep.engine.step_result import StepResult
 from everstep.engine.turns import BY_SCRIPT
 from everstep.engine.wrapped_modules import Reducer
 

@@ -4,7 +4,7 @@ import weakref
 from typing import TYPE_CHECKING
 
 from everstep.engine.default_group import DefaultGroupWatch
-from everstep.engine.stepper import StepResult
+from everstep.engine.step_result import StepResult
 
 if TYPE_CHECKING:
     from everstep.engine.engine import Engine

@@ -16,40 +16,34 @@ tensors' bytes. The joiner catches up in three stages:
 
 If a check has replaced weights and they differ again one step later, the group steps aside: it
 leaves the quorum, and fetches the whole state at its next entry.
+
+taking_over.py calls `enter`, and running_along.py calls the methods of each step. The details of a
+sweep are in sweep.py, and those of a check in state_check.py.
 """
 
 import dataclasses
-import math
 import time
-from collections.abc import Callable, Mapping, Sequence
-
-import msgspec
+from collections.abc import Sequence
 
 from everstep.core.member.partial import Setback, Standing
 from everstep.core.member.replica_events import Beginning, Outcome, Recover, StepAside
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport
 from everstep.core.types import QuorumId
 from everstep.engine.background_fetch import BackgroundFetch
+from everstep.engine.catch_up_report import CatchUpReport
 from everstep.engine.comparison import Comparison
 from everstep.engine.fetch_watch import first_line, reporting_progress
 from everstep.engine.first_weights import FirstWeights
 from everstep.engine.lending import Moment, loan_key, roles_of
 from everstep.engine.live_state import LiveState
 from everstep.engine.presence import Presence
+from everstep.engine.state_check import choose_unproven, differing_parts
+from everstep.engine.sweep import Sweep
 from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError
 from everstep.recovery import Fetching, HttpTransport, Peer
 from everstep.recovery.fit import NAMED_MAX
-from everstep.recovery.layout import flatten
 from everstep.recovery.pieces import ChunkName, NotLent, Pieces, Repair
-from everstep.recovery.sharded import local_of
 
-# If the state is no larger than this, a check digests all of it. That takes a few milliseconds.
-DIGESTED_AT_ONCE_BYTES = 32 << 20
-# Sweeps are repeated only while they make progress: the last one must have fetched more than one
-# chunk, but less than this fraction of what the one before it fetched. The check fetches the rest.
-SWEEP_SHRINK_FACTOR = 0.75
-# A sweep is given up if no chunk arrives or is found equal in this many steps in a row.
-IDLE_STEPS_MAX = 10
 # After one step, a difference of up to this many units of the weights' precision counts as mere
 # rounding (rounding.py).
 ROUNDINGS_MAX = 2.0
@@ -71,33 +65,15 @@ _LACKING = (
 
 
 @dataclasses.dataclass
-class _Sweep:
-    """One pass over the large tensors."""
-
-    # How many chunks the previous sweep has fetched.
-    fetched_before: float = math.inf
-    # The chunks that this sweep has found equal to the donor's, and those that it has replaced.
-    equal: set[ChunkName] = dataclasses.field(default_factory=set)
-    fetched: set[ChunkName] = dataclasses.field(default_factory=set)
-    # The number of steps in a row in which no chunk has arrived or was found equal.
-    idle_steps: int = 0
-
-    def remaining_chunks(self, pieces: Pieces) -> list[int]:
-        done = self.equal | self.fetched
-        return [index for index in pieces.bulk_in_order() if pieces.name_of(index) not in done]
-
-
-@dataclasses.dataclass
 class _Progress:
     """The progress of one catch-up, from the entry until the rank is whole or has left."""
 
-    report: RecoveryReport
-    began_at: float
+    report: CatchUpReport
     # Whether the state was *exact*, equal to the donor's in every part, at the end of the last
     # check. Until the first check, it says whether the state was exact after the entry.
     was_exact: bool
     # The current sweep, or None once the sweeps are over and only checks remain.
-    sweep: _Sweep | None
+    sweep: Sweep | None
     # The entry covered the whole state, including the large tensors. Checks do not change this.
     entered_exactly: bool = False
     # The chunks that the last sweep has found equal to the donor's. A check may skip them.
@@ -108,7 +84,6 @@ class _Progress:
     was_repaired: bool = False
     # The number of checks at which this script still lacked a part that the donor's has.
     lacking_steps: int = 0
-    sent_bytes: int = 0
 
 
 class CatchUp:
@@ -170,14 +145,17 @@ class CatchUp:
             self._state.save(), roles, choose, reusable_regions=first_weights.unplaced_tensors
         )
         presence.log.info("recovering step=%d from=%s", move.lineage.step, donor.name)
-        report = RecoveryReport(quorum_id=move.quorum.id, step=move.lineage.step, transport="http")
-        progress = self._progress = _Progress(report, began_at, was_exact=False, sweep=None)
+        template = RecoveryReport(
+            quorum_id=move.quorum.id, step=move.lineage.step, transport="http"
+        )
+        report = CatchUpReport(presence, template, began_at)
+        progress = self._progress = _Progress(report, was_exact=False, sweep=None)
         fetch = self._read(donor.address, key, pieces)
         try:
             with (
                 presence.fetching(fetch, move.quorum.id),
                 reporting_progress(
-                    report, {donor.address: donor.name}, fetch.report, self._publish_entry_report
+                    template, {donor.address: donor.name}, fetch.report, report.show_entry
                 ),
             ):
                 state = fetch.run()
@@ -185,24 +163,16 @@ class CatchUp:
             self.has_written = bool(pieces.fetched)
         first_weights.unplaced_tensors = {}
         self.has_weights = True
-        progress.sent_bytes = sum(fetch.report.bytes_from.values())
+        report.sent_bytes = sum(fetch.report.bytes_from.values())
         progress.was_exact = len(choose(pieces)) == pieces.chunk_count
         progress.entered_exactly = progress.was_exact
-        progress.sweep = None if progress.was_exact else _Sweep()
+        progress.sweep = None if progress.was_exact else Sweep()
         summary = (
             f"step={move.lineage.step} from={donor.name} "
             f"fetch_ms={(time.monotonic() - began_at) * 1e3:.1f} "
-            f"bytes={fetch.report.total_bytes} sent={progress.sent_bytes} runs_along=yes"
+            f"bytes={fetch.report.total_bytes} sent={report.sent_bytes} runs_along=yes"
         )
         return state, summary
-
-    def _publish_entry_report(self, report: RecoveryReport) -> None:
-        """Report the entry's progress. DONE is reported only later, when this group is whole."""
-        assert self._progress is not None
-        if report.outcome is RecoveryOutcome.DONE:
-            report = msgspec.structs.replace(report, outcome=RecoveryOutcome.FETCHING)
-        self._progress.report = report
-        self._publish_report()
 
     # ---- a step
 
@@ -238,20 +208,13 @@ class CatchUp:
         assert progress is not None
         assert progress.sweep is not None
         sweep = progress.sweep
-        if pieces.fetched:
-            # Not every fetched chunk counts as done. If a weight's chunk has arrived without its
-            # optimizer state, the next update can make that chunk wrong again.
-            sweep.fetched.update(map(pieces.name_of, pieces.fetched_that_count_as_done()))
-        sweep.equal.update(map(pieces.name_of, pieces.equal))
-        sweep.idle_steps = 0 if pieces.equal or pieces.fetched else sweep.idle_steps + 1
-        self._add_to_report(progress, pieces)
+        sweep.record(pieces)
+        progress.report.add(pieces.report)
         # `fetch.state` is set only if the fetch has completed, which completes the sweep.
-        if fetch.state is not None or sweep.idle_steps >= IDLE_STEPS_MAX:
-            fetched = len(sweep.fetched)
-            is_shrinking = 1 < fetched < SWEEP_SHRINK_FACTOR * sweep.fetched_before
-            sweeps_again = is_shrinking and fetch.state is not None
+        is_complete = fetch.state is not None
+        if is_complete or sweep.is_stalled:
             progress.proven = sweep.equal
-            progress.sweep = _Sweep(fetched_before=fetched) if sweeps_again else None
+            progress.sweep = sweep.successor() if is_complete else None
         self.standing = Standing.FETCHING if progress.sweep is not None else Standing.CHECKING
 
     def check(self, begun: Beginning, donor_address: str) -> None:
@@ -266,7 +229,7 @@ class CatchUp:
         own_state = self._state.save()
         roles = roles_of(self._comparison)
         pieces = Pieces(
-            own_state, roles, _choose_unproven(progress.proven), must_fit=False, tracks_changes=True
+            own_state, roles, choose_unproven(progress.proven), must_fit=False, tracks_changes=True
         )
         key = loan_key(begun.quorum_id, begun.attempt_id, Moment.VOTE)
         fetch = self._read(donor_address, key, pieces)
@@ -279,10 +242,16 @@ class CatchUp:
             return
         except (RecoveryFailed, RemoteProtocolError) as error:
             raise PeerLost(f"recovery: {first_line(error)}", begun.donors[begun.rank]) from None
-        self._add_to_report(progress, pieces)
+        progress.report.add(pieces.report)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
-            differing = self._differing_parts(progress, own_state, donors_state, pieces)
+            differing = differing_parts(
+                own_state,
+                donors_state,
+                pieces,
+                was_exact=progress.was_exact,
+                new_parts=self._state.new_parts,
+            )
             self._state.load_parts(donors_state, differing)
         if lacking := pieces.unknown_parts or self._state.lacking_modules():
             self._wait_for_script(progress, begun.quorum_id, lacking)
@@ -293,27 +262,6 @@ class CatchUp:
             self._update_standing(progress, begun.quorum_id, repairs=())
         else:
             self._update_standing(progress, begun.quorum_id, pieces.repairs)
-
-    def _differing_parts(
-        self,
-        progress: _Progress,
-        own_state: Mapping[str, object],
-        donors_state: Mapping[str, object],
-        pieces: Pieces,
-    ) -> list[str]:
-        """Return the parts that differ in a tensor, or in a *plain value* such as a counter."""
-        # Suppose that the state was exact, and this check has replaced no weight. A plain value
-        # that differs now is then assumed to be this group's own, and is left alone.
-        keeps_own_values = progress.was_exact and not pieces.repairs
-        differing = []
-        for name in own_state:
-            if name not in donors_state:
-                continue
-            # A part that was registered since the entry may still have its initial values.
-            compares_values = name in self._state.new_parts or not keeps_own_values
-            if _differs(own_state[name], donors_state[name], pieces, compares_values):
-                differing.append(name)
-        return differing
 
     def _wait_for_script(
         self, progress: _Progress, quorum_id: QuorumId, lacking: list[str]
@@ -357,14 +305,14 @@ class CatchUp:
         if outcome.has_lost_state:
             # The others go on without this group.
             progress.was_exact = False
-            self._end_report(progress, RecoveryOutcome.CUT_SHORT)
+            progress.report.end(RecoveryOutcome.CUT_SHORT)
         elif is_whole:
-            self._end_report(progress, RecoveryOutcome.DONE)
+            progress.report.end(RecoveryOutcome.DONE)
             self._presence.log.info(
                 "caught up: this group contributes from step %d on, sent=%d seconds=%.2f",
                 outcome.step + 1,
-                progress.sent_bytes,
-                progress.report.seconds,
+                progress.report.sent_bytes,
+                progress.report.latest.seconds,
             )
 
     def close(self) -> None:
@@ -389,79 +337,3 @@ class CatchUp:
 
     def _step_aside(self, quorum_id: QuorumId, setback: Setback, detail: str) -> None:
         self._presence.feed(StepAside(quorum_id, setback, detail))
-
-    def _add_to_report(self, progress: _Progress, pieces: Pieces) -> None:
-        """Add a fetch's figures to the recovery report that the heartbeats carry."""
-        before = progress.report
-        progress.sent_bytes += sum(pieces.report.bytes_from.values())
-        seconds = time.monotonic() - progress.began_at
-        progress.report = msgspec.structs.replace(
-            before,
-            done_bytes=min(before.total_bytes, before.done_bytes + pieces.report.done_bytes),
-            bytes_per_s=round(progress.sent_bytes / seconds),
-            seconds=seconds,
-            digest_errors=before.digest_errors + pieces.report.digest_errors,
-        )
-        self._publish_report()
-
-    def _end_report(self, progress: _Progress, outcome: RecoveryOutcome) -> None:
-        before = progress.report
-        progress.report = msgspec.structs.replace(
-            before,
-            outcome=outcome,
-            done_bytes=before.total_bytes if outcome is RecoveryOutcome.DONE else before.done_bytes,
-            seconds=time.monotonic() - progress.began_at,
-        )
-        self._publish_report()
-
-    def _publish_report(self) -> None:
-        assert self._progress is not None
-        report = self._progress.report
-        self._presence.run(lambda now: self._presence.replica.show_recovery(report, now))
-
-
-def _choose_unproven(proven: set[ChunkName]) -> Callable[[Pieces], Sequence[int]]:
-    """Return the function that chooses the chunks which a check compares.
-
-    The members wait during a check. So for a large state it skips the `proven` chunks, which the
-    last sweep has found equal, provided that their first bytes still equal the donor's.
-    """
-
-    def choose(pieces: Pieces) -> Sequence[int]:
-        if pieces.unknown_parts:
-            # The script has yet to register something, so this check cannot succeed anyway.
-            return ()
-        all_chunks = range(pieces.chunk_count)
-        if pieces.report.total_bytes <= DIGESTED_AT_ONCE_BYTES:
-            return all_chunks
-        # `may_have` is the quick test that a chunk's first bytes still equal the donor's.
-        return [
-            index
-            for index in all_chunks
-            if pieces.name_of(index) not in proven or not pieces.may_have(index)
-        ]
-
-    return choose
-
-
-def _differs(
-    own_state: object, donors_state: object, pieces: Pieces, compares_values: bool
-) -> bool:
-    """Return whether a registered part of the state must be loaded again after a check.
-
-    It must if the check has changed its tensors or, with `compares_values`, if one of its plain
-    values differs.
-    """
-    assert isinstance(own_state, Mapping)
-    assert isinstance(donors_state, Mapping)
-    # `flatten` splits a state into its tensors and a `tree` of all the rest, with the plain values.
-    tree, tensors = flatten({"": donors_state})
-    # The tensors of `donors_state` are views of the memory that the check has written into.
-    storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
-    # `pieces.changed` has the addresses of the storages in which the check has changed a byte.
-    if storages & pieces.changed:
-        return True
-    if not compares_values:
-        return False
-    own_tree, _ = flatten({"": own_state})
-    return tree != own_tree

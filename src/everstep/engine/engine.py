@@ -53,7 +53,8 @@ from everstep.engine.presence import Presence
 from everstep.engine.recovering import Recovery
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.engine.sample_sources import SampleSources
-from everstep.engine.stepper import Stepper, StepResult
+from everstep.engine.step_result import StepResult
+from everstep.engine.stepper import Stepper
 from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
 from everstep.engine.uneven_passes import Announcement, UnevenPasses
 from everstep.engine.wrapped_modules import WrappedModules

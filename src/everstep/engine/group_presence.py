@@ -3,8 +3,7 @@
 A Presence connects one process to the job (presence.py). Only the leader, rank 0, has a link to the
 lighthouse. Each follower has a *channel* to the leader instead, which has a thread of its own.
 
-At the start, the leader publishes its addresses in a torch Store, such as the launcher's, and the
-followers read them there.
+At the start, the followers find the leader through a torch Store (leader_address.py).
 
 The group fails as a whole (docs/protocol.md). When a rank crashes or is killed, the others at once
 abort their collectives and raise GroupFailed in the script. The leader closes its link, so that the
@@ -13,8 +12,6 @@ lighthouse sees the group fail. If a script has not ended after EXIT_GRACE_S, it
 
 import collections
 import dataclasses
-import datetime
-import functools
 import logging
 import os
 import secrets
@@ -22,12 +19,7 @@ import threading
 import time
 from collections.abc import Callable
 
-import torch.distributed
-from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
-
 from everstep.collectives.store import HostedStore
-from everstep.collectives.torch_private import default_store
-from everstep.compat.releases import leaders_store
 from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX
 from everstep.core.member.follower import Follower
 from everstep.core.member.leader import Leader
@@ -45,19 +37,16 @@ from everstep.core.member.replica_events import (
     ToLeader,
 )
 from everstep.core.messages import Goodbye
-from everstep.core.types import QuorumId, host_and_port, joined
-from everstep.engine.presence import Presence, address_towards
+from everstep.core.types import QuorumId, joined
+from everstep.engine.leader_address import STARTUP_MARGIN_S, LeaderAddress
+from everstep.engine.own_address import address_towards
+from everstep.engine.presence import Presence
 from everstep.engine.siblings import Siblings
-from everstep.errors import ConfigError, GroupDrained, GroupFailed
+from everstep.errors import GroupDrained, GroupFailed
 from everstep.link.group_channel import GroupClient, GroupServer
 from everstep.link.local_lighthouses import token_for
 from everstep.settings.config import ManagerSettings
 
-# This is added to the connect timeout when the ranks wait for each other at the start, because they
-# import, build and load at different speeds.
-STARTUP_MARGIN_S = 60.0
-# The timeout of one request to the store where the ranks meet. A follower retries after it.
-STORE_TIMEOUT_S = 2.0
 # A rank that leaves the job waits this long for the other ranks to leave too.
 LEAVE_TIMEOUT_S = 60.0
 # If more requests to leave than this wait at once, the oldest are dropped.
@@ -86,16 +75,14 @@ def make_presence(settings: ManagerSettings, replica: ReplicaConfig, host: str |
 
 
 class RankPresence(Presence):
-    """What the leader's presence and the followers' have in common."""
+    """What the leader's presence and the followers' have in common: how they leave and fail."""
 
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
-    # The ranks meet in one store, and then exchange values through a second: the *siblings' store*,
-    # which the leader hosts. A follower keeps that store's address and authentication key here.
-    _siblings_store_access: tuple[str, bytes]
 
     def __init__(self, settings: ManagerSettings, config: ReplicaConfig, host: str | None) -> None:
         super().__init__(settings, config, host)
+        self._leader_address = LeaderAddress(settings, self.token)
         # Requests to leave wait here until the channel's thread feeds them to the state machine.
         # A signal handler may add one, and must not take a lock. A deque needs no lock.
         self._requests_to_leave: collections.deque[AskToLeave] = collections.deque(
@@ -112,57 +99,6 @@ class RankPresence(Presence):
         if store is not None:
             return address_towards(f"http://{joined(store)}")
         return "127.0.0.1"
-
-    # ---- where the ranks find their leader
-
-    @functools.cached_property
-    def _address_store(self) -> Store:
-        """The torch Store in which the leader publishes its address for the followers."""
-        group = self._settings.group
-        if group.store is not None:
-            timeout = datetime.timedelta(seconds=STORE_TIMEOUT_S)
-            if group.hosts_store and group.rank == 0:
-                return leaders_store(*group.store, timeout)
-            # Allow a long time to connect. The store's server may not be up yet, since its process
-            # must import torch and query the DNS first.
-            connect_timeout = datetime.timedelta(seconds=STARTUP_MARGIN_S)
-            store = TCPStore(*group.store, timeout=connect_timeout, wait_for_workers=False)
-            store.set_timeout(timeout)
-            return store
-        if torch.distributed.is_initialized():
-            return default_store()
-        raise ConfigError(
-            f"the {self.group_size} ranks of this replica group have nowhere to meet: start them "
-            "with torchrun, or call torch.distributed.init_process_group() before the Manager "
-            "starts"
-        )
-
-    @property
-    def _leader_entry(self) -> str:
-        """The key under which the leader publishes its address in `_address_store`."""
-        return f"everstep/{self._settings.group.namespace}/{self._settings.replica_group_id}"
-
-    def _auth_key(self, secret: str) -> bytes:
-        """Return the key that authenticates the connections among this group's ranks.
-
-        A follower may read an outdated address, at which another group's leader listens by now. The
-        key contains the group's name, so that such a connection always fails.
-        """
-        return b"\0".join((self.token, self._settings.replica_group_id.encode(), secret.encode()))
-
-    def _locate_leader(self) -> tuple[str, int, bytes]:
-        """Return the leader's host, port and key. Raises OSError until it has published them.
-
-        After a restart, the store may still have the previous leader's entry. So the channel calls
-        this again before each try to connect.
-        """
-        try:
-            entry = self._address_store.get(self._leader_entry)
-            address, secret, siblings_store = entry.decode().split()
-        except RuntimeError as error:  # includes torch's DistStoreError
-            raise TimeoutError(f"the leader has published no address: {str(error)[:200]}") from None
-        self._siblings_store_access = siblings_store, self._auth_key(secret)
-        return (*host_and_port(address), self._auth_key(secret))
 
     def _connect_siblings(self, store: str, key: bytes) -> None:
         """Set up the exchange among this group's ranks, through the store that the leader hosts."""
@@ -214,6 +150,7 @@ class RankPresence(Presence):
         self._requests_to_leave.append(AskToLeave(grace_s))
 
     # ---- on the thread of the channel, which connects the leader and its followers
+
     def _feed_from_channel(self, message: FromRank | ToFollower | None = None) -> None:
         """Feed the state machine the waiting requests to leave, if any, and then the message."""
         assert self._driver is not None
@@ -264,18 +201,18 @@ class LeaderPresence(RankPresence):
     _channel: GroupServer | None = None
     # The exception that has ended the script, if any. The followers are told of it.
     _ended_by: BaseException | None = None
-    # The ranks exchange values through this store. `_address_store` only tells them where it is.
+    # The ranks exchange values through this store, which the leader hosts.
     _siblings_store: HostedStore | None = None
 
     def _start(self) -> None:
         secret = secrets.token_hex(16)
-        self._channel = GroupServer(self.group_size, self._auth_key(secret), self)
+        key = self._leader_address.auth_key(secret)
+        self._channel = GroupServer(self.group_size, key, self)
         address = self._channel.listen(self._own_host())
-        self._siblings_store = HostedStore(self._own_host(), self._auth_key(secret))
+        self._siblings_store = HostedStore(self._own_host(), key)
         store = self._siblings_store.address
-        self._connect_siblings(store, self._auth_key(secret))
-        # Only a process that can read `_address_store` learns the secret, and so can connect.
-        self._address_store.set(self._leader_entry, f"{address} {secret} {store}")
+        self._connect_siblings(store, key)
+        self._leader_address.publish(address, secret, store)
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + STARTUP_MARGIN_S)
         if missing:
             raise GroupFailed(
@@ -364,13 +301,13 @@ class FollowerPresence(RankPresence):
         self._channel = GroupClient(self.group_rank, self, self._worker_name)
         timeout_s = self._settings.connect_timeout_s + STARTUP_MARGIN_S
         try:
-            self._channel.connect(self._locate_leader, timeout_s)
+            self._channel.connect(self._leader_address.locate, timeout_s)
         except OSError as error:
             raise GroupFailed(
                 f"the leader (rank 0) of this replica group was not found: {error}"
             ) from error
-        # `_locate_leader` has read the store's address and key along with the leader's.
-        self._connect_siblings(*self._siblings_store_access)
+        # `locate` has read the address and key of the siblings' store along with the leader's.
+        self._connect_siblings(*self._leader_address.siblings_store_access)
         # Wait for the first *view*: the leader's state, which it sends out on every change.
         if not self._wait_until(lambda: self.follower.has_view, 2 * timeout_s):
             raise GroupFailed("the leader (rank 0) of this replica group never joined the job")

@@ -1,8 +1,8 @@
 """The state of this rank that joiners take over and checkpoints store.
 
 `LiveState` holds the parts that the script has registered. `Checkpoints` is how the engine sees the
-job's state on disk. recovering.py lends the live state to joiners, and loads the state of other
-groups into it.
+job's state on disk. recovering.py lends the live state to joiners, and taking_over.py loads the
+state of other groups into it.
 """
 
 import logging

@@ -7,12 +7,12 @@ the lighthouse's messages. The training thread asks it for the next move, such a
 vote, and reports the result (stepper.py).
 
 A group of several ranks uses the subclasses in group_presence.py.
+The sentences for the log are in news_log.py, and the end of a stuck process is in stuck_exit.py.
 """
 
 import asyncio
 import contextlib
 import dataclasses
-import faulthandler
 import logging
 import os
 import sys
@@ -21,7 +21,6 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import torch
 
@@ -29,21 +28,10 @@ from everstep import __version__
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.nccl import NcclProcessGroup, ProcessGroupByDevice
 from everstep.collectives.process_group import ReconfigurableProcessGroup
-from everstep.collectives.sockets import route_to
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX, worker_name
 from everstep.core.member.follower import Follower
-from everstep.core.member.news import (
-    JoinedWithinIteration,
-    Left,
-    NothingLeftToDo,
-    OperatorNeeded,
-    RoundDecided,
-    RoundOpened,
-    SteppedAside,
-)
-from everstep.core.member.partial import Setback
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import (
     AskToLeave,
@@ -59,7 +47,6 @@ from everstep.core.member.replica_events import (
 )
 from everstep.core.messages import (
     LEFT_WITHOUT_ERROR,
-    Cause,
     Effect,
     Exit,
     Goodbye,
@@ -71,20 +58,23 @@ from everstep.core.messages import (
     Tell,
     ToMember,
 )
-from everstep.core.types import MemberId, Quorum, QuorumId, RefusalCode, host_and_port
+from everstep.core.types import MemberId, QuorumId, RefusalCode, host_and_port
+from everstep.engine.fetch_watch import first_line
+from everstep.engine.news_log import NewsLog
+from everstep.engine.own_address import address_towards
 from everstep.engine.siblings import Siblings
+from everstep.engine.stuck_exit import end_stuck_script
 from everstep.engine.timekeeper import Timekeeper
 from everstep.engine.transports import open_transport, transport_for
 from everstep.engine.whereabouts import with_whereabouts
 from everstep.errors import (
-    ConfigError,
     EverstepError,
     LighthouseRefused,
     LighthouseUnreachable,
+    PeerLost,
     ReplicasDiffer,
+    StepInterrupted,
 )
-from everstep.exit_codes import ExitCode
-from everstep.inprocess.interrupt import fail_function
 from everstep.link.auth import Credentials
 from everstep.link.client import LinkClient
 from everstep.link.dial import LinkTarget
@@ -96,7 +86,6 @@ from everstep.monitor.error_file import (
     handled_error,
     is_failure,
     write_error,
-    write_hang,
 )
 from everstep.monitor.steps_file import StepsFile
 from everstep.recovery import Fetching, Place
@@ -104,25 +93,8 @@ from everstep.settings.config import ManagerSettings
 
 log = logging.getLogger("everstep")
 
-# When the lighthouse ends a stuck process, a script that is handling an exception gets this long
-# to clean up.
-CLEANUP_GRACE_S = 30.0
-# Any other stuck process prints its stacks and exits. Printing blocks if nobody reads stderr, so
-# the process exits after this time at the latest.
-STUCK_EXIT_TIMEOUT_S = 3.0
 # The link enforces the connect timeout itself. `_start` waits this much longer for the link.
 CONNECT_MARGIN_S = 10.0
-_VERB_FOR_CAUSE = {Cause.LEFT: "left", Cause.WARMING_UP: "stepped aside"}
-
-
-@dataclasses.dataclass(frozen=True)
-class _OpenRound:
-    """A failure round under way, kept for the log line at its end."""
-
-    notice: RoundOpened
-    # This member's quorum and `time.monotonic()` when the Notice came.
-    quorum: Quorum
-    opened_at: float
 
 
 class Presence:
@@ -159,6 +131,7 @@ class Presence:
             drain_grace_s=settings.drain_grace_s,
         )
         self.log = JobLog(log, self._log_context)
+        self._news_log = NewsLog(self.log, has_agent=bool(self._worker_name))
         # The job's shared secret, which authenticates connections. It may be empty on loopback.
         self.token = settings.token or b""
         # The steps file tells the agent about the script's progress, and how the script has ended.
@@ -189,7 +162,7 @@ class Presence:
         # too. `_severed` is the newest quorum whose collectives were aborted.
         self._current_fetch: Fetching | None = None
         self._severed: QuorumId | None = None
-        self._open_round: _OpenRound | None = None
+
         # This group's name and incarnation at the last step that it has contributed to. With it,
         # `log_if_back` logs only once for each incarnation.
         self._contributed_as: MemberId | None = None
@@ -370,88 +343,14 @@ class Presence:
                     if self._current_fetch is not None:
                         self._current_fetch.abort()
                 case Log():
-                    self._log(effect)
+                    self._news_log.write(effect, self.replica)
                 case Exit(reason):
-                    _end_script(reason)
+                    end_stuck_script(reason)
                 case Tell(message):
                     self._send_to_ranks(message)
                 case _:
                     raise AssertionError(f"a member's machine returned {effect}")
         self.changed.notify_all()
-
-    def _log(self, line: Log) -> None:
-        """Log the line at debug level. If it matters to the user, also log it as a sentence."""
-        if self.log.isEnabledFor(logging.DEBUG):
-            member = self.replica.member
-            text = " ".join(f"{name}={value}" for name, value in line.fields.items())
-            extra = {"everstep": {"event": line.event, **line.fields, "member": str(member)}}
-            self.log.debug("%s %s member=%s", line.event, text, member, extra=extra)
-        match line:
-            case NothingLeftToDo():
-                self.log.warning("%s", line.detail)
-            case OperatorNeeded():
-                self.log.warning("%s", line.why)
-            case JoinedWithinIteration():
-                self.log.warning(
-                    "a group has waited %d steps for the beginning of an iteration, and joins now. "
-                    "If your loop has several optimizers, let manager.current_step() say whose "
-                    "turn it is",
-                    line.steps,
-                )
-            case Left():
-                consequence = "no other group stays, so the job ends"
-                if line.others_stay:
-                    consequence = "the others go on"
-                # A warning explains the script's end even if nobody has set up logging.
-                self.log.warning(
-                    "this group leaves the job at step %d, as asked; %s", line.step, consequence
-                )
-            case SteppedAside(setback=Setback.LATE):
-                self.log.info("this group steps aside: %s", line.detail)
-            case SteppedAside(stays_out=False):
-                self.log.warning("this group cannot join, and tries again: %s", line.detail)
-            case SteppedAside():
-                self.log.error(
-                    "this group cannot join, and stays out until it is started again: %s",
-                    line.detail,
-                )
-            case RoundOpened() | RoundDecided():
-                self._log_round(line)
-
-    def log_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
-        """Log that this group is back, at its first committed contribution after rejoining."""
-        member = self.replica.member
-        if member == self._contributed_as or member not in contributors:
-            return
-        self._contributed_as = member
-        if self.group_rank == 0 and self.replica.has_returned:
-            # The user has seen the failure, and should see the return too. A warning shows even if
-            # nobody has set up logging.
-            self.log.warning(
-                "this group is back, and contributes again from step %d on (%d groups)",
-                step,
-                len(contributors),
-            )
-
-    def _log_round(self, line: RoundOpened | RoundDecided) -> None:
-        """Log which groups a failure round has removed. Under an agent, the agent logs that."""
-        quorum = self.replica.quorum
-        if self._worker_name or quorum is None:
-            return
-        if isinstance(line, RoundOpened):
-            self._open_round = _OpenRound(line, quorum, time.monotonic())
-            return
-        opening = self._open_round
-        if opening is None:
-            return
-        self._open_round = None
-        before = opening.quorum.member_ids
-        gone = ", ".join(member.replica_id for member in before if not quorum.is_member(member))
-        if gone:
-            how = _VERB_FOR_CAUSE.get(opening.notice.cause, "died")
-            took_ms = (time.monotonic() - opening.opened_at) * 1000
-            text = "group %s %s (%s); others went on after %.0f ms, 0 steps lost"
-            self.log.info(text, gone, how, opening.notice.detail, took_ms)
 
     def _log_context(self) -> tuple[str, str, int, int]:
         """Return the job, group, rank and step that every log line names."""
@@ -496,6 +395,33 @@ class Presence:
             with self.changed:
                 self._current_fetch = None
 
+    @contextlib.contextmanager
+    def reporting_failure(self, quorum_id: QuorumId) -> Iterator[None]:
+        """Catch the failure of a collective in this block, and report it to the machine.
+
+        The error is not re-raised, since the machine decides what happens next.
+        """
+        try:
+            yield
+        except StepInterrupted as error:
+            peer = error.peer if isinstance(error, PeerLost) else None
+            self.feed(CollectiveFailed(quorum_id, peer, first_line(error)))
+
+    def log_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
+        """Log that this group is back, at its first committed contribution after rejoining."""
+        member = self.replica.member
+        if member == self._contributed_as or member not in contributors:
+            return
+        self._contributed_as = member
+        if self.group_rank == 0 and self.replica.has_returned:
+            # The user has seen the failure, and should see the return too. A warning shows even if
+            # nobody has set up logging.
+            self.log.warning(
+                "this group is back, and contributes again from step %d on (%d groups)",
+                step,
+                len(contributors),
+            )
+
     def check(self) -> None:
         """Raise the error that has ended this member's part in the job, if there is one.
 
@@ -509,7 +435,7 @@ class Presence:
         if refusal is not None:
             raise LighthouseRefused(refusal.code, refusal.detail)
 
-    # ---- LinkHandler: the link's thread
+    # ---- what the link and the PathWatch call, on the link's thread (the protocol LinkHandler)
 
     def on_start(self, loop: asyncio.AbstractEventLoop) -> None:
         assert self._driver is not None
@@ -570,43 +496,3 @@ class Presence:
                 # This is a bug of ours. Abort the collectives, so nobody waits for this member.
                 self.group.abort(quorum.id)
             self.changed.notify_all()
-
-
-def _end_script(reason: str) -> None:
-    """End a process whose training thread is stuck: print all stacks, tell the agent, and exit.
-
-    This runs on the link's thread.
-    """
-    if fail_function(reason):
-        # The script runs in a restartable function, which is ended and called again instead.
-        return
-    # A script that is handling an exception may only be cleaning up, so it gets more time.
-    is_cleaning_up = handled_error() is not None
-    delay_s = CLEANUP_GRACE_S if is_cleaning_up else STUCK_EXIT_TIMEOUT_S
-    exit_timer = threading.Timer(delay_s, os._exit, (ExitCode.STUCK,))
-    exit_timer.daemon = True
-    exit_timer.start()
-    if is_cleaning_up:
-        return
-    sys.stderr.write(f"everstep: this process ends, because {reason}; its threads are here:\n")
-    sys.stderr.flush()
-    faulthandler.dump_traceback(sys.__stderr__ or 2, all_threads=True)
-    # This comes last, because it reads the script's source, perhaps from a file system that hangs.
-    write_hang(reason)
-    os._exit(ExitCode.STUCK)
-
-
-def address_towards(lighthouse: str) -> str:
-    """Return the local address that routes to the lighthouse. Other members connect to it too.
-
-    If `lighthouse` lists several URLs, the first is used.
-    """
-    first_url, *_ = lighthouse.split(",")
-    parts = urlsplit(first_url)
-    host = parts.hostname or ""
-    try:
-        return route_to((host, parts.port or 80))
-    except OSError as error:
-        raise ConfigError(
-            f"the lighthouse's host {host!r} is unknown or unreachable: {error}"
-        ) from error

@@ -1,9 +1,10 @@
-"""Brings a rank into a new quorum, and transfers the training state from members to joiners.
+"""Brings a rank into a new quorum, and lends the training state to that quorum's joiners.
 
 To *settle* is to build the quorum's process group (`presence.group`) and exchange claims, in which
-each member says which state it has. Some members, the *donors*, then *lend* their state: they let
-the joiners read the live tensors, without a copy. A history's first members may get the state from
-a checkpoint instead, so this file also triggers the reading and writing of checkpoints.
+each member says which state it has (rank_claim.py). Some members, the *donors*, then *lend* their
+state: they let the joiners read the live tensors, without a copy. The joiners' side is in
+taking_over.py. If nobody has the state, it may come from a checkpoint (held_state.py). This file
+also triggers the writing of checkpoints.
 
 The member's state machine (`presence.replica`) decides what is due, and the Stepper then calls
 `Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.
@@ -13,116 +14,36 @@ The member's state machine (`presence.replica`) decides what is due, and the Ste
 
 import contextlib
 import time
-from collections.abc import Iterator, Sequence
-
-import msgspec
+from collections.abc import Sequence
 
 from everstep.collectives.process_group import Membership
-from everstep.core.member.partial import Setback
-from everstep.core.member.replica_events import (
-    BarrierEnded,
-    CollectiveFailed,
-    ReadyToJoin,
-    Recover,
-    StateRecovered,
-    StepAside,
-)
-from everstep.core.messages import Activity
-from everstep.core.recovery import (
-    Claim,
-    RecoveryPlan,
-    RecoveryReport,
-)
-from everstep.core.types import NO_ROUND, Lineage, Quorum, QuorumId, genesis
+from everstep.core.member.replica_events import BarrierEnded
+from everstep.core.recovery import Claim, RecoveryPlan
+from everstep.core.types import NO_ROUND, Quorum, genesis
 from everstep.engine.catching_up import CatchUp
 from everstep.engine.comparison import Comparison
-from everstep.engine.fetch_watch import first_line, reporting_progress
+from everstep.engine.held_state import HeldState
 from everstep.engine.journal import StepJournal
 from everstep.engine.lending import Lender
 from everstep.engine.live_state import Checkpoints, LiveState
 from everstep.engine.presence import Presence
+from everstep.engine.quorum_transfers import QuorumTransfers, ms_since
+from everstep.engine.rank_claim import RankClaim, check_same_setup, pack_claim, unpack_claim
 from everstep.engine.rank_exchange import RankExchange
-from everstep.errors import (
-    ConfigError,
-    PeerLost,
-    RecoveryFailed,
-    RemoteProtocolError,
-    StepInterrupted,
-)
-from everstep.recovery import Arrival, Meeting, Peer, Snapshot, Transfer
-from everstep.recovery.pieces import NotLent
+from everstep.engine.taking_over import TakeOver
+from everstep.recovery import Snapshot
 
 # A long wait is cut into slices, so that Python runs signal handlers in between.
 WAIT_SLICE_S = 0.5
-# The pause after a failed fetch doubles with each failure, between these bounds.
-RETRY_PAUSE_MIN_S = 0.05
-RETRY_PAUSE_MAX_S = 2.0
 # After this many steps the state is checked once for values that cannot be sent. Optimizers and the
 # script's own objects have made their state by then.
 CHECK_AFTER_STEPS = 2
 
 
-@contextlib.contextmanager
-def reporting_failure(presence: Presence, quorum_id: QuorumId) -> Iterator[None]:
-    """Catch the failure of a collective in this block, and report it to the machine.
-
-    The error is not re-raised, since the machine decides what happens next.
-    """
-    try:
-        yield
-    except StepInterrupted as error:
-        peer = error.peer if isinstance(error, PeerLost) else None
-        presence.feed(CollectiveFailed(quorum_id, peer, first_line(error)))
-
-
-class RankClaim(msgspec.Struct, frozen=True, array_like=True):
-    """What one rank tells the same rank of the other groups, in a new quorum's first operation."""
-
-    claim: Claim
-    group_size: int = 1
-    # The address at which this rank serves its live state. The Quorum lists only the address of
-    # each group's leader, so a follower tells its own here. A leader leaves this empty.
-    recovery: str = ""
-    # The name of its recovery transport, which must be the same on all members.
-    transport: str = "http"
-    # This rank's checkpoint folder, and the name that the job has in its checkpoints.
-    saves_to: str = ""
-    saved_job: str = ""
-    # Whether this rank can call `warm_up`, which opens NCCL's connections in advance. All members
-    # must call that or none, and a member of release 0.2 never does.
-    warms_up: bool = False
-
-
-_pack = msgspec.msgpack.Encoder().encode
-_unpack = msgspec.msgpack.Decoder(RankClaim).decode
-
-
-def _check_same_setup(claims: Sequence[RankClaim], rank: int) -> None:
-    """Raise ConfigError if this member's group size or transport differs from the job's.
-
-    The reference is the first member that holds the state.
-    """
-    # A member without state claims no lineage.
-    holders = (each for each in claims if each.claim.lineage is not None)
-    first = next(holders, claims[0])
-    if claims[rank].group_size != first.group_size:
-        raise ConfigError(
-            f"this replica group has {claims[rank].group_size} ranks, the others have "
-            f"{first.group_size}: start every group with the same --nproc-per-node and --nnodes"
-        )
-    if claims[rank].transport != first.transport:
-        raise ConfigError(
-            f"this member recovers live state by recovery_transport={claims[rank].transport!r}, "
-            f"the others by {first.transport!r}: start every replica group with the same "
-            "recovery_transport"
-        )
-
-
 class Recovery:
-    """Brings this rank into a quorum: builds its process group, and lends or takes over the state.
+    """Settles this rank in each quorum, and owns the parts that lend or take over its state.
 
-    The training thread calls `settle`, and then `fetch` and `apply` if the machine asks for them.
-    The bytes travel on the transport's own threads.
+    Only the training thread calls it. The bytes travel on the transport's own threads.
     """
 
     def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
@@ -131,35 +52,22 @@ class Recovery:
         # The donor's side and the joiner's side of a join in which the members keep training.
         self.lender = Lender(presence, state, comparison)
         self.catch_up = CatchUp(presence, state, comparison)
-        # The quorum whose process group was built last, and this member's rank in it.
-        self._quorum: Quorum | None = None
-        self._rank = 0
+        # What this rank's tensors hold, and who serves the state where in the current quorum.
+        self.held = HeldState(presence, state, self.catch_up)
+        self.transfers = QuorumTransfers(presence)
+        # The Stepper calls this directly when this group is a joiner.
+        self.take_over = TakeOver(presence, state, self.held, self.catch_up, self.transfers)
         # The newest failure round at the time when this rank last began to build a process group.
         self._round = NO_ROUND
-        # For each member, the address at which this rank's counterpart there serves the state.
-        self._addresses: Sequence[str] = ()
-        # The fetched state that waits to be applied, and the text to log about it then.
-        self._fetched: tuple[dict[str, object], str] | None = None
-        # True if the fetched state is not yet proven to be the job's. It then only lets this group
-        # follow the steps as a partial member (running_along.py).
-        self._runs_along = False
-        self._retry_pause_s = RETRY_PAUSE_MIN_S
-        # A *torn* state is neither this rank's old state nor surely the job's, so no history may
-        # begin with it. The state is torn once a fetch has written into this rank's own tensors, or
-        # a partial member has loaded its unproven state. It stays so until it is whole again.
-        self._is_torn = False
-        # This tells whether the state that this rank last got is still valid. It is the value that
-        # the machine's `evictions` had then, or None if this rank has never got a state. The
-        # machine adds 1 to `evictions` whenever the group loses its state.
-        self._evictions_at_load: int | None = None
-        # The step of the state that the script has made, or loaded by itself.
-        self._scripts_step = presence.replica.config.start_step
-        # The step of the checkpoint that was read, until `_confirm_start_step` has confirmed it.
-        self._checkpoint_step: int | None = None
         self._is_state_checked = False
         # The steps that this rank has seen commit. All ranks of a group count alike.
         self.steps_committed = 0
         state.rank_exchange = RankExchange(presence)
+
+    @property
+    def is_torn(self) -> bool:
+        """Whether this rank's tensors hold pieces of a state that is not proven to be the job's."""
+        return self.held.is_torn
 
     # ---- disk
 
@@ -183,78 +91,6 @@ class Recovery:
             with self._presence.timekeeper.section("checkpoint"):
                 self.checkpoints.save(self._state.save_checked())
 
-    def _ensure_state(self, lineage: Lineage) -> None:
-        """Make sure that this rank holds the state that its machine claims.
-
-        A group that begins a history reads the checkpoint here. Raises RecoveryFailed if the state
-        cannot be had, and ConfigError if the checkpoint does not fit this script.
-        """
-        evictions = self._presence.replica.evictions
-        # Before this group joined, it may have fetched weights from the running job straight into
-        # its tensors (first_weights.py).
-        self._is_torn |= self.catch_up.first_weights.has_written
-        holds_state = self._evictions_at_load == evictions
-        if not holds_state:
-            # The machine claims a state that this rank has not loaded, so a history begins here.
-            self._checkpoint_step = None
-            with self._presence.timekeeper.section("checkpoint"):
-                self._read_checkpoint(lineage)
-            # To read a checkpoint the ranks exchange values, which marks this thread as COMPUTING.
-            self._presence.timekeeper.mark(Activity.WAITING)
-        self._evictions_at_load = evictions
-        if self._is_torn:
-            raise RecoveryFailed(
-                "a new history was to begin with this process's weights, but an unfinished "
-                "transfer of live state has overwritten some of them: restart this replica group"
-            )
-        self.catch_up.note_state_held()
-
-    @property
-    def is_torn(self) -> bool:
-        """Whether this rank's tensors hold pieces of a state that is not proven to be the job's."""
-        return self._is_torn
-
-    def note_whole(self) -> None:
-        """Note that this rank holds the job's state now, which has come from another group."""
-        self._is_torn = False
-        self._evictions_at_load = self._presence.replica.evictions
-        self._checkpoint_step = None
-        self.catch_up.note_state_held()
-
-    def _read_checkpoint(self, lineage: Lineage) -> None:
-        # A checkpoint must exist if the history begins at another step than the script's own state.
-        is_expected = lineage.step != self._scripts_step
-        read = self.checkpoints.begin_history(lineage, self._state.save, is_expected=is_expected)
-        if read is not None:
-            self._checkpoint_step, state = read
-            # `state` is None if `checkpoints` has already loaded it in place.
-            if state is not None:
-                self._state.load(state, is_from_checkpoint=True)
-            self._is_torn = False
-
-    def _confirm_start_step(self, lineage: Lineage) -> bool:
-        """Return whether `lineage` is at the loaded checkpoint's step. If not, tell the machine.
-
-        Suppose that the history was to begin at step 200, but that checkpoint is damaged, and the
-        one of step 100 was read. Then this tells the machine "100", and returns False. `settle`
-        returns early, and the machine asks for it again with a corrected claim. The other groups
-        learn the step from that claim.
-
-        Only the leader tells the machine, so a follower always gets True.
-        """
-        presence = self._presence
-        step = self._checkpoint_step
-        if step is None or step == lineage.step or presence.group_rank > 0:
-            self._checkpoint_step = None
-            return True
-        with presence.changed:
-            # In a failure round the machine is *frozen*: it has reported its step to the
-            # lighthouse, and must not change it. So `_checkpoint_step` is kept for a later call.
-            if not presence.replica.is_frozen and presence.replica.lineage == lineage:
-                # The Stepper has fed the first ReadyToJoin. A later one only sets the start step.
-                presence.feed(ReadyToJoin(step))
-        return False
-
     # ---- a new quorum
 
     def settle(self, quorum: Quorum, claim: Claim, journal: StepJournal) -> None:
@@ -266,8 +102,8 @@ class Recovery:
         """
         presence = self._presence
         if claim.lineage is not None:
-            self._ensure_state(claim.lineage)
-            if not self._confirm_start_step(claim.lineage):
+            self.held.ensure(claim.lineage)
+            if not self.held.confirm_start_step(claim.lineage):
                 return
         with presence.changed:
             rank = presence.replica.rank
@@ -275,10 +111,10 @@ class Recovery:
         if rank is None:
             return
         group = presence.group
-        if self._quorum is not None and round_ != self._round:
+        if self.transfers.quorum is not None and round_ != self._round:
             # There has been a failure round. Its Notice usually aborts the old quorum's
             # collectives. If it has not, others may still wait for this member in one of them.
-            group.abort(self._quorum.id)
+            group.abort(self.transfers.quorum.id)
         self._round = round_
         membership = Membership(
             quorum_id=quorum.id,
@@ -298,15 +134,10 @@ class Recovery:
             saved_job=self.checkpoints.saved_job,
             warms_up=True,
         )
-        claims = tuple(map(_unpack, group.configure(membership, _pack(own))))
-        _check_same_setup(claims, rank)
+        claims = tuple(map(unpack_claim, group.configure(membership, pack_claim(own))))
+        check_same_setup(claims, rank)
         self._tell_checkpoints(quorum, claims)
-        self._quorum = quorum
-        self._rank = rank
-        self._addresses = [
-            each.recovery or member.recovery
-            for each, member in zip(claims, quorum.members, strict=True)
-        ]
+        self.transfers.enter(quorum, rank, claims)
         if all(each.warms_up for each in claims):
             group.warm_up()
         # Some members' scripts may have received more of this step's results than others.
@@ -347,36 +178,6 @@ class Recovery:
             is_current = replica.quorum is not None and replica.quorum.id == quorum.id
             return replica.plan if is_current and not replica.is_frozen else None
 
-    def address_of(self, rank: int) -> str:
-        """Return where the member with this rank in the current quorum lends its state."""
-        return self._addresses[rank]
-
-    def _transfer(self, lineage: Lineage, joiner: int, donors: Sequence[int]) -> Transfer:
-        """Describe the transfer of the state to one joiner. The numbers are ranks in the quorum."""
-        quorum = self._quorum
-        assert quorum is not None
-
-        def peer(rank: int) -> Peer:
-            return Peer(rank=rank, name=str(quorum.members[rank].id), address=self._addresses[rank])
-
-        prefix = f"{self._presence.rank_prefix}recovery{joiner}"
-        return Transfer(
-            key=f"{quorum.id}/{lineage.step}/{lineage.digest.hex()}",
-            rank=self._rank,
-            joiner=peer(joiner),
-            donors=tuple(map(peer, donors)),
-            meeting=Meeting(quorum_id=quorum.id, store=quorum.store, prefix=prefix),
-        )
-
-    def _wait_in_transfer_barrier(self) -> None:
-        """Wait in the barrier at which donors and joiners meet after the transfers.
-
-        A transfer may take any time, so the barrier is *patient*: it has no timeout. If a member
-        dies, the lighthouse's Notice of that failure aborts the barrier. Only if `aborts_on_notice`
-        is turned off does the barrier have a timeout.
-        """
-        self._presence.group.meet(is_patient=self._presence.replica.config.aborts_on_notice)
-
     # ---- a donor
 
     def _lend(self, plan: RecoveryPlan) -> None:
@@ -392,12 +193,13 @@ class Recovery:
         presence = self._presence
         started_at = time.monotonic()
         summary = ""
-        joiners = plan.receivers_of(self._rank)
+        joiners = plan.receivers_of(self.transfers.rank)
         with contextlib.ExitStack() as loans:
             if joiners:
                 with presence.timekeeper.section("snapshot"):
                     transfers = [
-                        self._transfer(plan.lineage, each, plan.donors_of(each)) for each in joiners
+                        self.transfers.describe(plan.lineage, each, plan.donors_of(each))
+                        for each in joiners
                     ]
                     # One snapshot serves all these joiners, since either all or none run along.
                     snapshot = self._snapshot(plan, joiners[0])
@@ -408,12 +210,12 @@ class Recovery:
                     presence.transport.offer(snapshot, transfers)
                 names = ",".join(transfer.joiner.name for transfer in transfers)
                 summary = f"step={plan.lineage.step} to={names} bytes={snapshot.total_bytes}"
-                presence.log.debug("offering %s snapshot_ms=%.1f", summary, _ms_since(started_at))
+                presence.log.debug("offering %s snapshot_ms=%.1f", summary, ms_since(started_at))
                 started_at = time.monotonic()
             self._book_wait_for_joiners()
-            self._wait_in_transfer_barrier()
+            self.transfers.wait_in_barrier()
         if summary:
-            presence.log.debug("sent %s send_ms=%.1f", summary, _ms_since(started_at))
+            presence.log.debug("sent %s send_ms=%.1f", summary, ms_since(started_at))
 
     def _book_wait_for_joiners(self) -> None:
         """Have the time from now on counted as waiting for joiners.
@@ -440,134 +242,3 @@ class Recovery:
             # Unlike `self._state.lend()`, this does not turn an error into a refusal.
             return Snapshot.lend(self._state.save())
         return self._state.lend()
-
-    # ---- a joiner
-
-    def fetch(self, move: Recover) -> None:
-        """Fetch this rank's part of the state. A group of one rank also applies it at once.
-
-        Raises ConfigError if the state does not fit this script.
-        """
-        presence = self._presence
-        quorum_id = move.quorum.id
-        self._runs_along = move.runs_along
-        try:
-            if move.runs_along:
-                self._fetch_as_partial(move)
-            else:
-                self._fetch_whole(move)
-        except NotLent as error:
-            # The donor has sent a refusal in place of its state.
-            presence.feed(StepAside(quorum_id, Setback.NOT_LENT, str(error)))
-            return
-        except StepInterrupted:
-            # A failure round has begun, and the machine has left this quorum already.
-            return
-        except (RecoveryFailed, RemoteProtocolError) as error:
-            presence.log.warning(
-                "recovery failed: %s; trying again in %.2f s", error, self._retry_pause_s
-            )
-            presence.feed(
-                CollectiveFailed(quorum_id, move.source, f"recovery: {first_line(error)}")
-            )
-            with presence.changed:
-                presence.changed.wait(self._retry_pause_s)
-            self._retry_pause_s = min(2 * self._retry_pause_s, RETRY_PAUSE_MAX_S)
-            return
-        self._retry_pause_s = RETRY_PAUSE_MIN_S
-        if presence.group_size > 1:
-            # Once every rank has reported this, the machine has them all call `apply`.
-            presence.feed(StateRecovered(quorum_id))
-            return
-        with reporting_failure(presence, quorum_id):
-            self._wait_in_transfer_barrier()
-            self._load_fetched()
-            presence.feed(StateRecovered(quorum_id))
-
-    def _fetch_as_partial(self, move: Recover) -> None:
-        """Fetch what this group needs to enter as a partial member. Keep it for `_load_fetched`."""
-        transfer = self._transfer(move.lineage, self._rank, move.donors)
-        try:
-            self._fetched = self.catch_up.enter(move, transfer.donors[0], transfer.key)
-        finally:
-            self._is_torn |= self.catch_up.has_written
-
-    def _fetch_whole(self, move: Recover) -> None:
-        """Fetch the state from the donors, verify it, and keep it for `_load_fetched`."""
-        # first_weights.py may hold values for tensors that the script has not made yet. This fetch
-        # brings all values again, so free that memory.
-        self.catch_up.first_weights.unplaced_tensors = {}
-        presence = self._presence
-        started_at = time.monotonic()
-        step = move.lineage.step
-        own = self._state.save()
-        transfer = self._transfer(move.lineage, self._rank, move.donors)
-        # The fetch's report knows a donor by its address, or by its name if it has no address.
-        donor_names = {donor.address or donor.name: donor.name for donor in transfer.donors}
-        presence.log.info("recovering step=%d from=%s", step, ",".join(donor_names.values()))
-        is_in_place = self._may_overwrite(move)
-        fetch = presence.transport.fetch(transfer, Arrival(own, in_place=is_in_place))
-        report = fetch.report
-        progress_template = RecoveryReport(
-            quorum_id=move.quorum.id, step=step, transport=presence.transport.name
-        )
-        with (
-            presence.fetching(fetch, move.quorum.id),
-            reporting_progress(progress_template, donor_names, report, self._publish_report),
-        ):
-            if is_in_place:
-                self._is_torn = True
-            state = fetch.run()
-        prepare_ms = max(0.0, report.prepared_at - started_at) * 1e3
-        summary = (
-            f"step={step} from={transfer.donors[0].name} prepare_ms={prepare_ms:.1f} "
-            f"fetch_ms={_ms_since(started_at):.1f} bytes={report.total_bytes} "
-            f"sent={sum(report.bytes_from.values())} donors={len(report.bytes_from) or 1} "
-            f"retries={report.retries} digest_errors={report.digest_errors}"
-        )
-        self._fetched = (state, summary)
-
-    def _may_overwrite(self, move: Recover) -> bool:
-        """Return whether the fetch may write straight into this process's own tensors.
-
-        A failed transfer would leave them partly overwritten. So the answer is no in these cases:
-
-        - The group has other ranks, and all must apply their parts together.
-        - The group was evicted. Its state was the job's once, and may be the last one left.
-        - The history has just begun. If the donor dies, this group may have to begin the history
-          from its own initial state.
-        """
-        replica = self._presence.replica
-        has_just_begun = move.lineage.step <= replica.config.start_step
-        return self._presence.group_size == 1 and replica.evictions == 0 and not has_just_begun
-
-    def _publish_report(self, report: RecoveryReport) -> None:
-        """Have the heartbeats carry this report."""
-        self._presence.run(lambda now: self._presence.replica.show_recovery(report, now))
-
-    def apply(self) -> None:
-        """Apply the fetched state, now that every rank of this group has its part.
-
-        The machine already counts the group as holding the state. So the state is loaded even if
-        the barrier fails, as when a donor dies.
-        """
-        assert self._quorum is not None
-        with reporting_failure(self._presence, self._quorum.id):
-            self._wait_in_transfer_barrier()
-        self._load_fetched()
-
-    def _load_fetched(self) -> None:
-        assert self._fetched is not None
-        state, summary = self._fetched
-        self._fetched = None
-        started_at = time.monotonic()
-        self._state.load(state)
-        if self._runs_along:
-            self._is_torn = True
-        else:
-            self.note_whole()
-        self._presence.log.info("recovered %s apply_ms=%.1f", summary, _ms_since(started_at))
-
-
-def _ms_since(started_at: float) -> float:
-    return (time.monotonic() - started_at) * 1e3

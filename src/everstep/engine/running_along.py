@@ -49,7 +49,7 @@ class RunningAlong:
         # `before_vote` may be called several times in a step, but `_end_copying` must run once.
         self._has_ended_copying = False
         # This group has been partial in a step in which the members issued different collectives.
-        # It is reset when the group becomes whole. `Stepper._give_up_optional` reads it.
+        # It is reset when the group becomes whole. differing_scripts.py reads it.
         self.has_differed = False
 
     @property
@@ -115,7 +115,7 @@ class RunningAlong:
                 is_whole = outcome.committed and self._presence.replica.holds_state
             self._catch_up.step_ended(outcome, is_whole=is_whole)
             if is_whole:
-                self._recovery.note_whole()
+                self._recovery.held.note_whole()
                 self.has_differed = False
         self._begun = None
 
@@ -159,4 +159,4 @@ class RunningAlong:
         raise StepInterrupted("the scripts of the replica groups differ")
 
     def _donor_address(self, begun: Beginning) -> str:
-        return self._recovery.address_of(begun.donors[begun.rank])
+        return self._recovery.transfers.address_of(begun.donors[begun.rank])

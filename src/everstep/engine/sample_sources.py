@@ -26,7 +26,7 @@ from everstep.engine.header import (
     StepHeader,
     merge_headers,
 )
-from everstep.engine.stepper import StepResult
+from everstep.engine.step_result import StepResult
 
 
 class Samples(Protocol):

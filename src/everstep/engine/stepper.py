@@ -5,6 +5,12 @@ state machine is in core/member/replica.py, and is called `replica` here. The Pr
 owns it, and `presence.changed` is its lock. `Stepper._drive` is the one loop that makes the moves,
 and everything here runs on the training thread.
 
+The longer moves have files of their own: recovering.py settles, taking_over.py recovers, voter.py
+votes, and unequal_digests.py compares. This file keeps the order of the moves, and the reductions.
+
+An *attempt* is one try at a step. A *unit* is the reductions whose results the script gets at once,
+such as those of one backward pass. The *journal* holds the attempt's units (journal.py).
+
 `presence.group` is the process group that connects this rank with the same rank of the other
 replica groups. But `presence.group_rank` and `presence.group_size` are about this replica group.
 
@@ -16,18 +22,13 @@ script already has changes.
 import dataclasses
 import time
 from collections.abc import Callable
-from typing import Any, NoReturn
 
-from everstep.core.member.partial import Standing
 from everstep.core.member.replica_events import (
     Applied,
     Apply,
-    Ballot,
     Beginning,
     Build,
     Compare,
-    Compared,
-    Difference,
     Move,
     Outcome,
     ReadyToJoin,
@@ -37,76 +38,32 @@ from everstep.core.member.replica_events import (
     Returned,
     UnitReduced,
     Vote,
-    VoteCast,
     Wait,
 )
-from everstep.core.messages import Activity, Effect
-from everstep.core.types import MemberId, Quorum
+from everstep.core.messages import Activity
+from everstep.core.types import Quorum
 from everstep.engine.buckets import GradientReduction
-from everstep.engine.comparison import NOTHING, Comparison, Verdict, are_equal, extremes
+from everstep.engine.comparison import Comparison
+from everstep.engine.differing_scripts import agree_to_give_up_optional, blame_odd_script
 from everstep.engine.header import Contribution, Contributions, StepHeader, merge_headers
 from everstep.engine.journal import Reduction, StepJournal
 from everstep.engine.presence import Presence
-from everstep.engine.recovering import WAIT_SLICE_S, Recovery, reporting_failure
+from everstep.engine.recovering import WAIT_SLICE_S, Recovery
 from everstep.engine.running_along import RunningAlong
-from everstep.engine.vote import END_OF_STEP, decode_vote, encode_vote
-from everstep.errors import ConfigError, GroupDrained, OperationsDiffer, PeerLost, StepInterrupted
+from everstep.engine.step_result import StepResult
+from everstep.engine.unequal_digests import UnequalDigests
+from everstep.engine.voter import AttemptRecord, Voter
+from everstep.errors import GroupDrained, OperationsDiffer, StepInterrupted
 
 # After a wait of this length, the log says what the script waits for.
 LOG_WAIT_AFTER_S = 1.0
 
-
-@dataclasses.dataclass(frozen=True)
-class StepResult:
-    """The result of `step()`. It is true if the step committed. All members get the same verdict.
-
-    `step` counts the committed steps. `participants` is the number of groups that contributed
-    gradients. `why` says why the step did not commit. `loss` is what a closure has returned.
-    `ran_along` says that this group was still taking the state over, so its batch did not count.
-    """
-
-    committed: bool
-    step: int
-    participants: int
-    why: str = ""
-    loss: Any = None
-    # The remaining fields are for Everstep itself.
-    contributions: Contributions = dataclasses.field(
-        default_factory=Contributions, repr=False, compare=False
-    )
-    # A checkpoint is due.
-    saves: bool = dataclasses.field(default=False, repr=False)
-    # This group has lost its place in the quorum, and no longer holds the job's state.
-    is_left_out: bool = dataclasses.field(default=False, repr=False)
-    # `ran_along` is public. It comes this late so that the older fields keep their positions.
-    ran_along: bool = dataclasses.field(default=False, repr=False)
-    # The vote has let joiners in, who wait for the beginning of the next step.
-    lets_in: bool = dataclasses.field(default=False, repr=False, compare=False)
-    # The number of groups in the step's first reduction, or 0 if that was a reduction of gradients.
-    # If it exceeds `participants`, a group was lost after that reduction (advice.py warns of it).
-    first_reduction_groups: int = dataclasses.field(default=0, repr=False, compare=False)
-    # The step's partial members: the groups that have run along in it.
-    listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
-
-    def __bool__(self) -> bool:
-        return self.committed
-
-
-@dataclasses.dataclass
-class _Attempt:
-    """What the Stepper gathers during one attempt at a step."""
-
-    # A *header* tells all members which samples each has drawn (header.py). One is reduced with the
-    # step's first reduction, and one with each backward pass.
-    headers: list[StepHeader] = dataclasses.field(default_factory=list)
-    # The digest of the weights that the step began with, once it is computed.
-    weights: int | None = None
-    # How many tensors of its own the script has begun to reduce.
-    own_reductions: int = 0
-    # The script has all results, and wants the step decided.
-    is_at_vote: bool = False
-    # Why this rank votes no, or "".
-    objection: str = ""
+_OTHER_FORWARD_PASSES = (
+    "the replica groups make different numbers of forward passes with gradients, so these passes "
+    "can no longer broadcast the module's buffers. From now on a forward pass uses the buffers "
+    "that the first group had at the last step. To avoid that, run any pass that only one group "
+    "makes under torch.no_grad()"
+)
 
 
 @dataclasses.dataclass
@@ -142,8 +99,9 @@ class Stepper:
         self.recovery = recovery
         self._comparison = comparison
         self._contribution = contribution
-        self._ends_iteration = ends_iteration
         self.along = RunningAlong(presence, recovery)
+        self._voter = Voter(presence, self.along, comparison, recovery.lender, ends_iteration)
+        self._unequal_digests = UnequalDigests(presence, self.along, comparison)
         # Whether this process can run along, and let others do so. The Engine sets this before the
         # first step. `along.is_partial` says whether it does run along right now.
         self.runs_along = False
@@ -151,7 +109,7 @@ class Stepper:
         # These belong to the current attempt. `_begun` is None between two attempts.
         self._begun: Beginning | None = None
         self._journal = StepJournal()
-        self._attempt = _Attempt()
+        self._attempt = AttemptRecord()
 
         self.has_ever_begun = False
         # Whether the quorum had groups that have returned after a failure, when the last attempt
@@ -163,10 +121,8 @@ class Stepper:
         # The Engine sets this while the script runs its end-of-epoch code. An attempt that
         # begins meanwhile does not write the checkpoint that is due.
         self.postpones_checkpoint = False
-        # These keep warnings from being repeated: the reason that was logged last for the current
-        # wait, and the group whose settings have last overruled this script's.
+        # The reason that was logged last for the current wait, so that it is not repeated.
         self._logged_wait = ""
-        self._overruled_by: MemberId | None = None
 
     # ---- what the Engine calls
 
@@ -210,8 +166,9 @@ class Stepper:
             return False
         replica = self._replica
         if self._presence.group_size > 1 and not replica.lighthouse:
-            # Such a group leaves at any moment, not with a vote. A sibling that has not heard of it
-            # yet may be saving, and would wait for this rank if `state_dict()` is a collective.
+            # A group without a lighthouse leaves at any moment, not with a vote. Another of its
+            # ranks may not have heard of that yet, and may be saving. It would wait for this rank
+            # if `state_dict()` is a collective, so save before the check below can raise.
             self._save_if_due()
         with self._presence.changed:
             if self._presence.is_leave_requested or (
@@ -407,15 +364,15 @@ class Stepper:
         """Make one of the machine's moves, without the lock."""
         match move:
             case Build(quorum, claim):
-                with reporting_failure(self._presence, quorum.id):
+                with self._presence.reporting_failure(quorum.id):
                     self.recovery.settle(quorum, claim, self._journal)
             case Recover():
                 self._timekeeper.mark(Activity.RECOVERING)
-                self.recovery.fetch(move)
+                self.recovery.take_over.fetch(move)
                 self._timekeeper.mark(Activity.WAITING)
             case Apply():
                 self._timekeeper.mark(Activity.RECOVERING)
-                self.recovery.apply()
+                self.recovery.take_over.apply()
                 self._presence.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
             case Return():
@@ -437,70 +394,38 @@ class Stepper:
         try:
             run(quorum)
         except StepInterrupted as error:
-            with reporting_failure(self._presence, quorum.id):
+            with self._presence.reporting_failure(quorum.id):
                 if isinstance(error, OperationsDiffer):
                     # Only a group of one rank may turn optional reductions off here. The ranks of a
                     # larger group could learn of the mismatch at different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
-                    self._blame(quorum, str(error))
+                    blame_odd_script(
+                        self._presence, self.along, self._comparison, quorum, str(error)
+                    )
                 # `reporting_failure` catches this, or a StepInterrupted from the two calls above,
                 # and passes it to the machine.
                 raise
 
     def _give_up_optional(self, quorum: Quorum) -> None:
-        """Turn optional reductions off, if one of the operations that differ is optional.
+        """Turn optional reductions off and raise StepInterrupted, if that resolves the mismatch.
 
-        Suppose that one group makes an extra forward pass. It issues the optional broadcast of the
-        buffers, while the others issue their gradients. All members then turn optional reductions
-        off, and raise StepInterrupted. That forces a new process group, which is the only way out
-        of an operation that some members have begun already.
-
-        If the quorum has partial members, optional reductions are turned off only if that helps
-        those members to join. Both of these must hold:
-
-        - Each partial member has been in a mismatch before. A first mismatch does not count, since
-          it may come from a warm-up pass.
-        - All scripts have made the same number of reductions of their own. Otherwise they differ in
-          more than their forward passes.
-
-        If nothing is turned off, this returns.
+        The error forces a new process group, which is the only way out of an operation that some
+        members have begun already. If nothing is turned off, this returns.
         """
-        # This member's operation is *needed* unless it is an optional reduction.
-        is_needed = not self._journal.awaits_optional
-        # A whole member says True, so that the answer depends on the partial members alone.
-        has_differed_before = self.along.has_differed if self.along.is_partial else True
-        flags = [int(is_needed), int(has_differed_before)]
-        # `extremes(n)` is (n, -n), so that a minimum finds both the lowest and the highest n.
-        numbers = [*flags, *extremes(self._attempt.own_reductions)]
-        # `least` returns each number's minimum over all members. A flag stays 1 only if all set it.
-        minima = self._presence.group.least("which operations are needed", numbers)
-        are_all_needed, have_all_differed_before, *own_reduction_extremes = minima
-        if are_all_needed:
-            return
-        helps_partial_members = have_all_differed_before and are_equal(*own_reduction_extremes)
-        if self.along.has_partial_members(quorum) and not helps_partial_members:
+        if not agree_to_give_up_optional(
+            self._presence,
+            self.along,
+            quorum,
+            is_needed=not self._journal.awaits_optional,
+            own_reductions=self._attempt.own_reductions,
+        ):
             return
         self.makes_optional = False
         self._journal.withdraw_optional()
         if self._presence.group.rank == 0:
             self._presence.log.warning(_OTHER_FORWARD_PASSES)
         raise StepInterrupted("the groups' scripts make different numbers of forward passes")
-
-    def _blame(self, quorum: Quorum, operation: str) -> NoReturn:
-        """Find out whose script is the odd one, after the members have issued different operations.
-
-        Raises ConfigError in the group with the odd script, and PeerLost in the others.
-        """
-        if self.along.has_partial_members(quorum):
-            # This always raises StepInterrupted. A partial member that differs steps aside.
-            self.along.blame(operation)
-        group = self._presence.group
-        odd_ranks, what = self._comparison.find_odd_scripts(group, quorum.member_ids, operation)
-        text = f"the scripts of the replica groups differ after step {self._replica.step}: {what}. "
-        if group.rank in odd_ranks:
-            raise ConfigError(text + _HOW_TO_KEEP_SCRIPTS_ALIKE) from None
-        raise PeerLost(text, odd_ranks[0]) from None
 
     def _wait(self, move: Wait, since: float | None) -> float:
         """Wait a little for the machine to change. Return the time at which the whole wait began.
@@ -537,7 +462,7 @@ class Stepper:
         self._issue_among_whole_members(quorum)
         if self._attempt.headers:
             # The digest is computed now, while the other members' gradients are on their way.
-            self._attempt.weights = self._attempt.weights or self._weights_digest()
+            self._attempt.weights = self._attempt.weights or self._voter.weights_digest(self._begun)
         self._journal.wait_next()
         # `given` counts the units before the one just reduced, and units are numbered from 0.
         self._presence.feed(UnitReduced(quorum.id, unit=self._journal.given))
@@ -546,110 +471,12 @@ class Stepper:
         self._journal.hand_over(units_due)
 
     def _vote(self, quorum: Quorum, must_be_no: bool) -> None:
-        """Hand in this rank's ballot. If that completes this group's vote, start its allreduce."""
-        objection = self._attempt.objection
-        if must_be_no and not objection:
-            _, whole = self.along.without_partial_members(quorum)
-            objection = f"{len(whole.members)} replica groups are fewer than min_replicas"
-        vote = self._cast_ballot(self._ballot(objection, self.along.before_vote(quorum)))
-        if vote is None:
-            return
-        self._timekeeper.wait_for_vote()
-        numbers = encode_vote(vote, self._comparison.settings())
-        group = self._presence.group
-        # `standing` says how far a group has copied the state. It is sent only if the quorum has
-        # partial members.
-        if vote.standing is None:
-            ended = decode_vote(quorum.id, group.least(END_OF_STEP, numbers))
-        else:
-            minimum, standings = group.least_and_each(END_OF_STEP, numbers, vote.standing)
-            ended = decode_vote(quorum.id, minimum, standings)
-        self._presence.feed(ended)
-
-    def _cast_ballot(self, ballot: Ballot) -> VoteCast | None:
-        """Give the machine the ballot. Return the group's vote if this rank must issue it now."""
-        vote: VoteCast | None = None
-
-        def cast_ballot(_now: float) -> list[Effect]:
-            nonlocal vote
-            vote, effects = self._replica.cast_ballot(ballot)
-            return effects
-
-        self._presence.run(cast_ballot)
-        return vote
+        self._voter.vote(quorum, self._begun, self._attempt, self._journal, must_be_no=must_be_no)
 
     def _compare(self, quorum: Quorum) -> None:
-        """Find out which settings or weights differ, after a vote with unequal digests."""
-        group, whole = self.along.without_partial_members(quorum)
-        members = whole.member_ids
-        self._take_over_settings(quorum)
-        # Perhaps only the settings differed. So compare the weights' digests once more, alone.
-        if are_equal(*group.least("the weights", extremes(self._weights_digest()))):
-            self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
-            return
-        names = [member.replica_id for member in members]
-        finding = self._comparison.investigate(group, self._replica.step, names)
-        if finding.text:
-            self._presence.log.warning("%s", finding.text)
-        has_no_majority = finding.verdict is Verdict.NO_MAJORITY
-        # With `on_difference="level"`, weights without a majority are made equal (*levelled*).
-        levels_without_majority = self._comparison.levels_without_majority
-        difference = Difference.NONE
-        if finding.verdict is Verdict.ROUNDING or (has_no_majority and levels_without_majority):
-            # All members take over the weights of the first one.
-            self._comparison.level(group)
-        elif has_no_majority:
-            difference = Difference.NO_MAJORITY
-        elif group.rank in finding.differing and not self.along.is_partial:
-            difference = Difference.HERE
-        # If some groups differ from a majority, only those groups tell the lighthouse of it. The
-        # majority passes no text, and so its machines send nothing.
-        is_in_majority = finding.verdict is Verdict.SOME_DIFFER and difference is Difference.NONE
-        self._presence.feed(Compared(quorum.id, difference, "" if is_in_majority else finding.text))
-        if difference is Difference.NO_MAJORITY:
-            # All groups must end now. If one left before a slower member had the verdict, that
-            # member would see an ordinary departure, and train on. So this collective is a barrier.
-            group.least("that all stop", [0])
+        self._unequal_digests.resolve(quorum, lambda: self._voter.weights_digest(self._begun))
 
-    def _take_over_settings(self, quorum: Quorum) -> None:
-        """Take over the optimizers' settings of the group that has been in the job for longest."""
-        group, whole = self.along.without_partial_members(quorum)
-        members = whole.member_ids
-        oldest = min(range(len(members)), key=lambda rank: members[rank].incarnation)
-        overruled = self._comparison.level_settings(group, oldest)
-        if overruled and self._overruled_by != members[oldest]:
-            self._overruled_by = members[oldest]
-            self._presence.log.warning(_OVERRULED, overruled, members[oldest].replica_id)
-
-    def _ballot(self, objection: str, standing: Standing) -> Ballot:
-        """Return this rank's vote, with a record of how the rank has computed the step."""
-        first_unit = self._journal.needed_units[0]
-        contributions = self.contributions
-        assert first_unit.issued_in is not None
-        # The digest covers the quorum in which each unit was reduced, and who contributed what.
-        digest = self._journal.made_by()
-        for header in self._attempt.headers:
-            digest = header.digest(digest)
-        return Ballot(
-            objection=objection,
-            reduced_in=first_unit.issued_in,
-            contributors=len(contributions),
-            samples=digest,
-            weights=self._attempt.weights or self._weights_digest(),
-            shares=contributions.shares() if self._presence.group_size > 1 else b"",
-            ends_iteration=self._ends_iteration(),
-            standing=standing,
-            is_asked=self.recovery.lender.is_state_requested,
-        )
-
-    def _weights_digest(self) -> int | None:
-        """Return the digest of the part of the weights that this step compares, or None."""
-        if self._presence.group.size == 1 or self._begun is None or self.along.is_partial:
-            return None
-        digest = self._comparison.digest(self._begun.attempt_id.step)
-        return None if digest == NOTHING else digest
-
-    # ---- decisions
+    # ---- the end of an attempt
 
     def _is_decided(self) -> bool:
         """Return whether the machine has moved past this attempt. Call this under the lock."""
@@ -690,7 +517,7 @@ class Stepper:
         first_groups = 0 if first_header.is_of_backward else len(first_header.contributions)
         self._journal.clear()
         self._begun = None
-        self._attempt = _Attempt()
+        self._attempt = AttemptRecord()
         self._timekeeper.step_ended()
         return StepResult(
             committed=outcome.committed,
@@ -715,25 +542,3 @@ class Stepper:
                 "joins them again"
             )
         return self._replica.objection or self._attempt.objection or "another member voted no"
-
-
-_HOW_TO_KEEP_SCRIPTS_ALIKE = (
-    "All groups must freeze and unfreeze layers, and call backward() and manager.allreduce, at the "
-    "same steps: let manager.current_step() decide when, not the script's own counter or this "
-    "group's data. If only one group makes a forward pass, run it under torch.no_grad()"
-)
-
-
-_OTHER_FORWARD_PASSES = (
-    "the replica groups make different numbers of forward passes with gradients, so these passes "
-    "can no longer broadcast the module's buffers. From now on a forward pass uses the buffers "
-    "that the first group had at the last step. To avoid that, run any pass that only one group "
-    "makes under torch.no_grad()"
-)
-
-
-_OVERRULED = (
-    "this group's script would step with %s. The settings of group %s are used instead, since it "
-    "has been in the job longest. Compute such settings from manager.current_step(): the script's "
-    "own counter starts over when a group restarts"
-)

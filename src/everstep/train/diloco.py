@@ -18,7 +18,7 @@ from everstep.engine.buckets import Bucket, GradientReduction, make_buckets
 from everstep.engine.copied_gradients import CopiedGradients
 from everstep.engine.engine import Engine
 from everstep.engine.reducer import BeforeForward
-from everstep.engine.stepper import StepResult
+from everstep.engine.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.config import check_count
 from everstep.train.ddp import DistributedDataParallel

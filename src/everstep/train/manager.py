@@ -23,7 +23,7 @@ from everstep.engine.comparison import WITHIN_STEPS, Comparison
 from everstep.engine.engine import AllReduce as AllReduce
 from everstep.engine.engine import Engine
 from everstep.engine.live_state import Stateful
-from everstep.engine.stepper import StepResult as StepResult
+from everstep.engine.step_result import StepResult as StepResult
 from everstep.errors import ConfigError
 from everstep.recovery import RecoveryTransport
 from everstep.settings.config import check_count, check_flag, runs_along

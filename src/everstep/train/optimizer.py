@@ -15,7 +15,7 @@ from everstep.collectives.torch_private import untraced
 from everstep.compat.releases import run_before_step
 from everstep.engine.buckets import local_part
 from everstep.engine.live_state import Stateful
-from everstep.engine.stepper import StepResult
+from everstep.engine.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.config import check_flag
 from everstep.train.edited_settings import EditedSettings, settings_of

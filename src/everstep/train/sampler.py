@@ -27,7 +27,7 @@ import xxhash
 from everstep.engine.engine import Engine
 from everstep.engine.header import Contribution, Contributions
 from everstep.engine.sample_sources import Samples
-from everstep.engine.stepper import StepResult
+from everstep.engine.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.config import check_count, check_flag
 from everstep.train import formats

@@ -15,7 +15,7 @@ import torch
 from everstep.collectives.process_group import ReduceOp
 from everstep.engine.header import Contribution, bytes_of
 from everstep.engine.journal import TensorReduction
-from everstep.engine.stepper import StepResult
+from everstep.engine.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.config import check_count
 from everstep.train import formats

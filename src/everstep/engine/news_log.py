@@ -1,0 +1,105 @@
+"""Writes the log lines for what the member's state machine reports.
+
+The machine returns each record as a Log effect, and the Presence passes it here under the machine's
+lock. Every record goes to the debug log. The *news* (core/member/news.py) are the records that
+matter to the user, and each also gets a sentence.
+"""
+
+import dataclasses
+import logging
+import time
+
+from everstep.core.member.follower import Follower
+from everstep.core.member.news import (
+    JoinedWithinIteration,
+    Left,
+    NothingLeftToDo,
+    OperatorNeeded,
+    RoundDecided,
+    RoundOpened,
+    SteppedAside,
+)
+from everstep.core.member.partial import Setback
+from everstep.core.member.replica import Replica
+from everstep.core.messages import Cause, Log
+from everstep.core.types import Quorum
+from everstep.logs import JobLog
+
+_VERB_FOR_CAUSE = {Cause.LEFT: "left", Cause.WARMING_UP: "stepped aside"}
+
+
+@dataclasses.dataclass(frozen=True)
+class _OpenRound:
+    """A failure round under way, kept for the log line at its end."""
+
+    notice: RoundOpened
+    # This member's quorum and `time.monotonic()` when the Notice came.
+    quorum: Quorum
+    opened_at: float
+
+
+class NewsLog:
+    """Logs the records of one process's machine."""
+
+    def __init__(self, log: JobLog, *, has_agent: bool) -> None:
+        self._log = log
+        self._has_agent = has_agent
+        self._open_round: _OpenRound | None = None
+
+    def write(self, line: Log, replica: Replica | Follower) -> None:
+        """Log the line at debug level. If it matters to the user, also log it as a sentence."""
+        if self._log.isEnabledFor(logging.DEBUG):
+            member = replica.member
+            text = " ".join(f"{name}={value}" for name, value in line.fields.items())
+            extra = {"everstep": {"event": line.event, **line.fields, "member": str(member)}}
+            self._log.debug("%s %s member=%s", line.event, text, member, extra=extra)
+        match line:
+            case NothingLeftToDo():
+                self._log.warning("%s", line.detail)
+            case OperatorNeeded():
+                self._log.warning("%s", line.why)
+            case JoinedWithinIteration():
+                self._log.warning(
+                    "a group has waited %d steps for the beginning of an iteration, and joins now. "
+                    "If your loop has several optimizers, let manager.current_step() say whose "
+                    "turn it is",
+                    line.steps,
+                )
+            case Left():
+                consequence = "no other group stays, so the job ends"
+                if line.others_stay:
+                    consequence = "the others go on"
+                # A warning explains the script's end even if nobody has set up logging.
+                self._log.warning(
+                    "this group leaves the job at step %d, as asked; %s", line.step, consequence
+                )
+            case SteppedAside(setback=Setback.LATE):
+                self._log.info("this group steps aside: %s", line.detail)
+            case SteppedAside(stays_out=False):
+                self._log.warning("this group cannot join, and tries again: %s", line.detail)
+            case SteppedAside():
+                self._log.error(
+                    "this group cannot join, and stays out until it is started again: %s",
+                    line.detail,
+                )
+            case RoundOpened() | RoundDecided():
+                self._log_round(line, replica.quorum)
+
+    def _log_round(self, line: RoundOpened | RoundDecided, quorum: Quorum | None) -> None:
+        """Log which groups a failure round has removed. Under an agent, the agent logs that."""
+        if self._has_agent or quorum is None:
+            return
+        if isinstance(line, RoundOpened):
+            self._open_round = _OpenRound(line, quorum, time.monotonic())
+            return
+        opening = self._open_round
+        if opening is None:
+            return
+        self._open_round = None
+        before = opening.quorum.member_ids
+        gone = ", ".join(member.replica_id for member in before if not quorum.is_member(member))
+        if gone:
+            how = _VERB_FOR_CAUSE.get(opening.notice.cause, "died")
+            took_ms = (time.monotonic() - opening.opened_at) * 1000
+            text = "group %s %s (%s); others went on after %.0f ms, 0 steps lost"
+            self._log.info(text, gone, how, opening.notice.detail, took_ms)

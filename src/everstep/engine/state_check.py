@@ -1,0 +1,92 @@
+"""Chooses what a joiner's check compares, and finds what it must load afterwards.
+
+In a *check*, a joiner that has copied the state while the others trained compares it with that of
+its *donor*, the member that it copies from (catching_up.py). The comparison goes by *chunks*, which
+are ranges of the tensors' bytes. `Pieces` receives the chunks that differ, and records them.
+
+A *part* of the state is one object that the script has registered. Besides tensors it may have
+*plain values*, such as a counter.
+"""
+
+from collections.abc import Callable, Container, Mapping, Sequence
+
+from everstep.recovery.layout import flatten
+from everstep.recovery.pieces import ChunkName, Pieces
+from everstep.recovery.sharded import local_of
+
+# If the state is no larger than this, a check digests all of it. That takes a few milliseconds.
+DIGESTED_AT_ONCE_BYTES = 32 << 20
+
+
+def choose_unproven(proven: set[ChunkName]) -> Callable[[Pieces], Sequence[int]]:
+    """Return the function that chooses the chunks which a check compares.
+
+    The members wait during a check. So for a large state it skips the `proven` chunks, which the
+    last sweep has found equal, provided that their first bytes still equal the donor's.
+    """
+
+    def choose(pieces: Pieces) -> Sequence[int]:
+        if pieces.unknown_parts:
+            # The script has yet to register something, so this check cannot succeed anyway.
+            return ()
+        all_chunks = range(pieces.chunk_count)
+        if pieces.report.total_bytes <= DIGESTED_AT_ONCE_BYTES:
+            return all_chunks
+        # `may_have` is the quick test that a chunk's first bytes still equal the donor's.
+        return [
+            index
+            for index in all_chunks
+            if pieces.name_of(index) not in proven or not pieces.may_have(index)
+        ]
+
+    return choose
+
+
+def differing_parts(
+    own_state: Mapping[str, object],
+    donors_state: Mapping[str, object],
+    pieces: Pieces,
+    *,
+    was_exact: bool,
+    new_parts: Container[str],
+) -> list[str]:
+    """Return the parts that differ in a tensor, or in a plain value.
+
+    `was_exact` says that the state equalled the donor's in every part when it was last compared.
+    `new_parts` are those that the script has registered since it entered the quorum.
+    """
+    # Suppose that the state was exact, and this check has replaced no weight. A plain value
+    # that differs now is then assumed to be this group's own, and is left alone.
+    keeps_own_values = was_exact and not pieces.repairs
+    differing = []
+    for name in own_state:
+        if name not in donors_state:
+            continue
+        # A part that was registered since the entry may still have its initial values.
+        compares_values = name in new_parts or not keeps_own_values
+        if _differs(own_state[name], donors_state[name], pieces, compares_values):
+            differing.append(name)
+    return differing
+
+
+def _differs(
+    own_state: object, donors_state: object, pieces: Pieces, compares_values: bool
+) -> bool:
+    """Return whether a registered part of the state must be loaded again after a check.
+
+    It must if the check has changed its tensors or, with `compares_values`, if one of its plain
+    values differs.
+    """
+    assert isinstance(own_state, Mapping)
+    assert isinstance(donors_state, Mapping)
+    # `flatten` splits a state into its tensors and a `tree` of all the rest, with the plain values.
+    tree, tensors = flatten({"": donors_state})
+    # The tensors of `donors_state` are views of the memory that the check has written into.
+    storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
+    # `pieces.changed` has the addresses of the storages in which the check has changed a byte.
+    if storages & pieces.changed:
+        return True
+    if not compares_values:
+        return False
+    own_tree, _ = flatten({"": own_state})
+    return tree != own_tree

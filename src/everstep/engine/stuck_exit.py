@@ -1,0 +1,45 @@
+"""Ends this process when the lighthouse has found its training thread stuck.
+
+The Presence calls this when the member's state machine returns the effect Exit (presence.py). The
+training thread cannot be asked to end, so the process exits from another thread.
+"""
+
+import faulthandler
+import os
+import sys
+import threading
+
+from everstep.exit_codes import ExitCode
+from everstep.inprocess.interrupt import fail_function
+from everstep.monitor.error_file import handled_error, write_hang
+
+# When the lighthouse ends a stuck process, a script that is handling an exception gets this long
+# to clean up.
+CLEANUP_GRACE_S = 30.0
+# Any other stuck process prints its stacks and exits. Printing blocks if nobody reads stderr, so
+# the process exits after this time at the latest.
+STUCK_EXIT_TIMEOUT_S = 3.0
+
+
+def end_stuck_script(reason: str) -> None:
+    """End a process whose training thread is stuck: print all stacks, tell the agent, and exit.
+
+    This runs on the link's thread.
+    """
+    if fail_function(reason):
+        # The script runs in a restartable function, which is ended and called again instead.
+        return
+    # A script that is handling an exception may only be cleaning up, so it gets more time.
+    is_cleaning_up = handled_error() is not None
+    delay_s = CLEANUP_GRACE_S if is_cleaning_up else STUCK_EXIT_TIMEOUT_S
+    exit_timer = threading.Timer(delay_s, os._exit, (ExitCode.STUCK,))
+    exit_timer.daemon = True
+    exit_timer.start()
+    if is_cleaning_up:
+        return
+    sys.stderr.write(f"everstep: this process ends, because {reason}; its threads are here:\n")
+    sys.stderr.flush()
+    faulthandler.dump_traceback(sys.__stderr__ or 2, all_threads=True)
+    # This comes last, because it reads the script's source, perhaps from a file system that hangs.
+    write_hang(reason)
+    os._exit(ExitCode.STUCK)

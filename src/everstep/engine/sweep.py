@@ -1,0 +1,54 @@
+"""Keeps the progress of a sweep, and decides whether another one follows.
+
+A joiner that copies the state while the others train makes *sweeps* (catching_up.py). A sweep goes
+through the large tensors once, and replaces the *chunks*, ranges of their bytes, that differ from
+those of the member that it copies from. It may take several steps, with one fetch in each. A
+fetch's `Pieces` records which chunks it has found equal, and which it has fetched.
+"""
+
+import dataclasses
+import math
+
+from everstep.recovery.pieces import ChunkName, Pieces
+
+# Sweeps are repeated only while they make progress: the last one must have fetched more than one
+# chunk, but less than this fraction of what the one before it fetched. The check fetches the rest.
+SWEEP_SHRINK_FACTOR = 0.75
+# A sweep is given up if no chunk arrives or is found equal in this many steps in a row.
+IDLE_STEPS_MAX = 10
+
+
+@dataclasses.dataclass
+class Sweep:
+    """One pass over the large tensors."""
+
+    # How many chunks the previous sweep has fetched.
+    fetched_before: float = math.inf
+    # The chunks that this sweep has found equal to the donor's, and those that it has replaced.
+    equal: set[ChunkName] = dataclasses.field(default_factory=set)
+    fetched: set[ChunkName] = dataclasses.field(default_factory=set)
+    # The number of steps in a row in which no chunk has arrived or was found equal.
+    idle_steps: int = 0
+
+    def remaining_chunks(self, pieces: Pieces) -> list[int]:
+        done = self.equal | self.fetched
+        return [index for index in pieces.bulk_in_order() if pieces.name_of(index) not in done]
+
+    def record(self, pieces: Pieces) -> None:
+        """Add the chunks of one step's fetch, which has stopped."""
+        if pieces.fetched:
+            # Not every fetched chunk counts as done. If a weight's chunk has arrived without its
+            # optimizer state, the next update can make that chunk wrong again.
+            self.fetched.update(map(pieces.name_of, pieces.fetched_that_count_as_done()))
+        self.equal.update(map(pieces.name_of, pieces.equal))
+        self.idle_steps = 0 if pieces.equal or pieces.fetched else self.idle_steps + 1
+
+    @property
+    def is_stalled(self) -> bool:
+        return self.idle_steps >= IDLE_STEPS_MAX
+
+    def successor(self) -> "Sweep | None":
+        """Return the sweep that follows this completed one, or None if another would not pay."""
+        fetched = len(self.fetched)
+        is_shrinking = 1 < fetched < SWEEP_SHRINK_FACTOR * self.fetched_before
+        return Sweep(fetched_before=fetched) if is_shrinking else None

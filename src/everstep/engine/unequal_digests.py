@@ -1,0 +1,82 @@
+"""Handles a vote that has shown that the members' settings or weights are not all equal.
+
+Each vote compares a digest of the optimizers' settings, and one of a part of the weights. If they
+differ, the state machine asks for the move Compare, and the Stepper calls this on every member.
+The members first take over the settings of the oldest group. If the weights differ too,
+comparison.py finds out whose they are, and this file acts on its verdict.
+
+Partial members, which still copy the state (running_along.py), are left out of the comparison.
+"""
+
+from collections.abc import Callable
+
+from everstep.core.member.replica_events import Compared, Difference
+from everstep.core.types import MemberId, Quorum
+from everstep.engine.comparison import Comparison, Verdict, are_equal, extremes
+from everstep.engine.presence import Presence
+from everstep.engine.running_along import RunningAlong
+
+_OVERRULED = (
+    "this group's script would step with %s. The settings of group %s are used instead, since it "
+    "has been in the job longest. Compute such settings from manager.current_step(): the script's "
+    "own counter starts over when a group restarts"
+)
+
+
+class UnequalDigests:
+    """Resolves differences for one rank. Only the training thread calls it."""
+
+    def __init__(self, presence: Presence, along: RunningAlong, comparison: Comparison) -> None:
+        self._presence = presence
+        self._along = along
+        self._comparison = comparison
+        # The group whose settings have last overruled this script's. It keeps the warning from
+        # being repeated.
+        self._overruled_by: MemberId | None = None
+
+    def resolve(self, quorum: Quorum, weights_digest: Callable[[], int | None]) -> None:
+        """Find out which settings or weights differ, and tell the machine.
+
+        `weights_digest` computes this rank's digest of the weights. Raises StepInterrupted if a
+        collective fails.
+        """
+        group, whole = self._along.without_partial_members(quorum)
+        members = whole.member_ids
+        self._take_over_settings(quorum)
+        # Perhaps only the settings differed. So compare the weights' digests once more, alone.
+        if are_equal(*group.least("the weights", extremes(weights_digest()))):
+            self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
+            return
+        names = [member.replica_id for member in members]
+        finding = self._comparison.investigate(group, self._presence.replica.step, names)
+        if finding.text:
+            self._presence.log.warning("%s", finding.text)
+        has_no_majority = finding.verdict is Verdict.NO_MAJORITY
+        # With `on_difference="level"`, weights without a majority are made equal (*levelled*).
+        levels_without_majority = self._comparison.levels_without_majority
+        difference = Difference.NONE
+        if finding.verdict is Verdict.ROUNDING or (has_no_majority and levels_without_majority):
+            # All members take over the weights of the first one.
+            self._comparison.level(group)
+        elif has_no_majority:
+            difference = Difference.NO_MAJORITY
+        elif group.rank in finding.differing and not self._along.is_partial:
+            difference = Difference.HERE
+        # If some groups differ from a majority, only those groups tell the lighthouse of it. The
+        # majority passes no text, and so its machines send nothing.
+        is_in_majority = finding.verdict is Verdict.SOME_DIFFER and difference is Difference.NONE
+        self._presence.feed(Compared(quorum.id, difference, "" if is_in_majority else finding.text))
+        if difference is Difference.NO_MAJORITY:
+            # All groups must end now. If one left before a slower member had the verdict, that
+            # member would see an ordinary departure, and train on. So this collective is a barrier.
+            group.least("that all stop", [0])
+
+    def _take_over_settings(self, quorum: Quorum) -> None:
+        """Take over the optimizers' settings of the group that has been in the job for longest."""
+        group, whole = self._along.without_partial_members(quorum)
+        members = whole.member_ids
+        oldest = min(range(len(members)), key=lambda rank: members[rank].incarnation)
+        overruled = self._comparison.level_settings(group, oldest)
+        if overruled and self._overruled_by != members[oldest]:
+            self._overruled_by = members[oldest]
+            self._presence.log.warning(_OVERRULED, overruled, members[oldest].replica_id)

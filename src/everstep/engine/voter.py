@@ -1,0 +1,141 @@
+"""Casts this rank's vote on a step, and exchanges it with the other members.
+
+The Stepper calls this on the training thread, once the script has every result of the step. The
+rank hands a *ballot* to the member's state machine: its yes or no, with a record of how it has
+computed the step. The ballots of a group's ranks make up the group's *vote*, which travels as a
+few numbers (vote.py). The machine gets the result, and commits or aborts the step.
+
+A *partial* member follows the steps while it copies the state (running_along.py).
+"""
+
+import dataclasses
+from collections.abc import Callable
+
+from everstep.core.member.partial import Standing
+from everstep.core.member.replica_events import Ballot, Beginning, VoteCast
+from everstep.core.messages import Effect
+from everstep.core.types import Quorum
+from everstep.engine.comparison import NOTHING, Comparison
+from everstep.engine.header import StepHeader, merge_headers
+from everstep.engine.journal import StepJournal
+from everstep.engine.lending import Lender
+from everstep.engine.presence import Presence
+from everstep.engine.running_along import RunningAlong
+from everstep.engine.vote import END_OF_STEP, decode_vote, encode_vote
+
+
+@dataclasses.dataclass
+class AttemptRecord:
+    """What the Stepper gathers during one attempt at a step, for the ballot and the result."""
+
+    # A *header* tells all members which samples each has drawn (header.py). One is reduced with the
+    # step's first reduction, and one with each backward pass.
+    headers: list[StepHeader] = dataclasses.field(default_factory=list)
+    # The digest of the weights that the step began with, once it is computed.
+    weights: int | None = None
+    # How many tensors of its own the script has begun to reduce.
+    own_reductions: int = 0
+    # The script has all results, and wants the step decided.
+    is_at_vote: bool = False
+    # Why this rank votes no, or "".
+    objection: str = ""
+
+
+class Voter:
+    """Votes for one rank. It keeps nothing from one vote to the next."""
+
+    def __init__(
+        self,
+        presence: Presence,
+        along: RunningAlong,
+        comparison: Comparison,
+        lender: Lender,
+        ends_iteration: Callable[[], bool],
+    ) -> None:
+        """`ends_iteration` returns whether the step ends an iteration of the script's loop."""
+        self._presence = presence
+        self._along = along
+        self._comparison = comparison
+        self._lender = lender
+        self._ends_iteration = ends_iteration
+
+    def vote(
+        self,
+        quorum: Quorum,
+        begun: Beginning | None,
+        attempt: AttemptRecord,
+        journal: StepJournal,
+        *,
+        must_be_no: bool,
+    ) -> None:
+        """Hand in this rank's ballot. If that completes this group's vote, start its allreduce.
+
+        `journal` holds the attempt's reductions. The machine sets `must_be_no` if the quorum is
+        too small. Raises StepInterrupted if a collective fails.
+        """
+        objection = attempt.objection
+        if must_be_no and not objection:
+            _, whole = self._along.without_partial_members(quorum)
+            objection = f"{len(whole.members)} replica groups are fewer than min_replicas"
+        standing = self._along.before_vote(quorum)
+        vote = self._cast_ballot(self._ballot(begun, attempt, journal, objection, standing))
+        if vote is None:
+            return
+        self._presence.timekeeper.wait_for_vote()
+        numbers = encode_vote(vote, self._comparison.settings())
+        group = self._presence.group
+        # `standing` says how far a group has copied the state. It is sent only if the quorum has
+        # partial members.
+        if vote.standing is None:
+            ended = decode_vote(quorum.id, group.least(END_OF_STEP, numbers))
+        else:
+            minimum, standings = group.least_and_each(END_OF_STEP, numbers, vote.standing)
+            ended = decode_vote(quorum.id, minimum, standings)
+        self._presence.feed(ended)
+
+    def _cast_ballot(self, ballot: Ballot) -> VoteCast | None:
+        """Give the machine the ballot. Return the group's vote if this rank must issue it now."""
+        vote: VoteCast | None = None
+
+        def cast_ballot(_now: float) -> list[Effect]:
+            nonlocal vote
+            vote, effects = self._presence.replica.cast_ballot(ballot)
+            return effects
+
+        self._presence.run(cast_ballot)
+        return vote
+
+    def _ballot(
+        self,
+        begun: Beginning | None,
+        attempt: AttemptRecord,
+        journal: StepJournal,
+        objection: str,
+        standing: Standing,
+    ) -> Ballot:
+        """Return this rank's ballot, with a record of how the rank has computed the step."""
+        first_unit = journal.needed_units[0]
+        contributions = merge_headers(attempt.headers)
+        assert first_unit.issued_in is not None
+        # The digest covers the quorum in which each unit was reduced, and who contributed what.
+        digest = journal.made_by()
+        for header in attempt.headers:
+            digest = header.digest(digest)
+        return Ballot(
+            objection=objection,
+            reduced_in=first_unit.issued_in,
+            contributors=len(contributions),
+            samples=digest,
+            weights=attempt.weights or self.weights_digest(begun),
+            shares=contributions.shares() if self._presence.group_size > 1 else b"",
+            ends_iteration=self._ends_iteration(),
+            standing=standing,
+            is_asked=self._lender.is_state_requested,
+        )
+
+    def weights_digest(self, begun: Beginning | None) -> int | None:
+        """Return the digest of the part of the weights that this step compares, or None."""
+        if self._presence.group.size == 1 or begun is None or self._along.is_partial:
+            return None
+        digest = self._comparison.digest(begun.attempt_id.step)
+        return None if digest == NOTHING else digest
