@@ -29,7 +29,7 @@ from everstep.core.rendezvous import rendezvous_nodes
 from everstep.core.types import Action, LineageEntry, MemberId, Phase, QuorumId, Report, genesis
 from everstep.launcher.option_declaration import Option
 from everstep.launcher.option_table import OPTIONS
-from everstep.link import auth, client, codec, server
+from everstep.link import auth, codec, retries, server, traffic
 
 DOCS = Path(__file__).parent
 BLOCK = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -330,8 +330,8 @@ def _limits() -> Iterator[str]:
         (server, "SEND_BYTES_MAX", "unread by one receiver, who then loses its link"),
         (server, "LINKS_MAX", "connections of one lighthouse"),
         (server, "HANDSHAKES_MAX", "unauthenticated connections served at once"),
-        (client, "QUEUE_MESSAGES_MAX", "waiting to be sent by a member"),
-        (client, "RETRY_MAX_S", "between a member's tries to connect again"),
+        (traffic, "QUEUE_MESSAGES_MAX", "waiting to be sent by a member"),
+        (retries, "RETRY_MAX_S", "between a member's tries to connect again"),
         (replica, "FAILED_AGAIN_S", "until a failure that nobody reacted to is reported again"),
         (
             lighthouse_state,

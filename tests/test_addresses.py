@@ -4,7 +4,7 @@ import pytest
 
 from everstep.commands import lighthouse_options
 from everstep.errors import ConfigError
-from everstep.lighthouse.etcd import Etcd
+from everstep.lighthouse.etcd_client import Etcd
 from everstep.settings.config import LighthouseSettings, lighthouse_url, manager_settings
 from tests.launcher.typed import TOKEN, settings
 

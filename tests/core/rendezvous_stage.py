@@ -28,13 +28,8 @@ from everstep.core.rendezvous.node_messages import (
     ToNode,
 )
 from everstep.core.rendezvous.ranks import RankPolicy
-from everstep.core.rendezvous.rendezvous import (
-    AdmitNode,
-    LinkClosed,
-    NodeMessage,
-    RendezvousConfig,
-    RendezvousMachine,
-)
+from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import AdmitNode, NodeMessage
 from everstep.core.status.events import JobEvent
 
 UNTOLD = (

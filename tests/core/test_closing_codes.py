@@ -10,7 +10,8 @@ from everstep.core.rendezvous.node_messages import (
     NodeSpec,
     RendezvousClosed,
 )
-from everstep.core.rendezvous.rendezvous import NodeMessage, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import NodeMessage
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (

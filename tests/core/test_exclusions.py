@@ -14,12 +14,8 @@ from everstep.core.rendezvous.node_messages import (
     NodeSpec,
     NodeWelcome,
 )
-from everstep.core.rendezvous.rendezvous import (
-    LinkClosed,
-    NodeMessage,
-    RendezvousConfig,
-    RendezvousMachine,
-)
+from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import NodeMessage
 from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
 
 SPEC = NodeSpec(node_id="n_77", nonce="n", machine="n")

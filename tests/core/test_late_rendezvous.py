@@ -1,7 +1,8 @@
 """A lighthouse that was stopped itself (Ctrl-Z, a paused machine) gives its nodes time to be heard."""
 
 from everstep.core.rendezvous.node_messages import NodeHeartbeat, NodeHello, NodeSpec, StoreHosted
-from everstep.core.rendezvous.rendezvous import NodeMessage, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import NodeMessage
 from everstep.core.types import RendezvousRound
 
 PAUSE_S = 100.0

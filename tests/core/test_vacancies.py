@@ -15,12 +15,8 @@ from everstep.core.rendezvous.node_messages import (
     NodeSpec,
     StoreHosted,
 )
-from everstep.core.rendezvous.rendezvous import (
-    LinkClosed,
-    NodeMessage,
-    RendezvousConfig,
-    RendezvousMachine,
-)
+from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import NodeMessage
 from everstep.core.rendezvous.vacancies import Vacancies
 
 LAST_CALL_S = 5.0

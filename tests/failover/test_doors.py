@@ -16,7 +16,8 @@ from everstep.launcher.embedded import target_of
 from everstep.launcher.failover import access_to_lighthouse
 from everstep.lighthouse.app import Lighthouse
 from everstep.link import local_lighthouses, subscribe
-from everstep.link.operate import ask, connect, job_status, request
+from everstep.link.http_requests import connect, request
+from everstep.link.operate import ask, job_status
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.typed import TOKEN, settings
 from tests.link.parties import Party

@@ -18,12 +18,8 @@ from everstep.core.rendezvous.node_messages import (
     StoreHosted,
 )
 from everstep.core.rendezvous.ranks import RankPolicy
-from everstep.core.rendezvous.rendezvous import (
-    LinkClosed,
-    NodeMessage,
-    RendezvousConfig,
-    RendezvousMachine,
-)
+from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import NodeMessage
 from everstep.core.types import RendezvousRound
 
 LINKS = st.integers(1, 5)

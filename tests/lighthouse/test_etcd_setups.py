@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from everstep.errors import ConfigError
-from everstep.lighthouse.etcd import Etcd
+from everstep.lighthouse.etcd_client import Etcd
 from tests.support.etcd import READY_S, RUN, free_ports
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until

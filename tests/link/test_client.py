@@ -15,7 +15,8 @@ import pytest
 
 from everstep.core.messages import Goodbye, ToMember, Waiting
 from everstep.errors import LighthouseUnreachable
-from everstep.link.client import QUEUE_MESSAGES_MAX, RETRY_MAX_S
+from everstep.link.retries import RETRY_MAX_S
+from everstep.link.traffic import QUEUE_MESSAGES_MAX
 from tests.link.parties import DEADLINE_S, Party, StuckParty, beat, serving
 from tests.support import proc
 from tests.support.processes import Spawner

@@ -4,7 +4,7 @@ import pytest
 
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError, LighthouseRefused
-from everstep.lighthouse.etcd import Etcd
+from everstep.lighthouse.etcd_client import Etcd
 from tests.link.parties import Party, serving
 from tests.support.relay import Relay
 

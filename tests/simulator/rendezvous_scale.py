@@ -9,12 +9,8 @@ import msgspec
 from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.node import NodeMachine, NodeStage
 from everstep.core.rendezvous.node_messages import FromNode, NodeSpec, ToNode
-from everstep.core.rendezvous.rendezvous import (
-    LinkClosed,
-    NodeMessage,
-    RendezvousConfig,
-    RendezvousMachine,
-)
+from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import NodeMessage
 
 _encoder = msgspec.msgpack.Encoder()
 

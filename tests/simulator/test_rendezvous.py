@@ -7,7 +7,8 @@ import pytest
 from everstep.core.lighthouse.failure_detector import FailureDetector
 from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import RoundComplete, RoundDissolved, RoundInfo
-from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousEvent, RendezvousMachine
+from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import RendezvousEvent
 from tests.simulator.__main__ import main
 from tests.simulator.rendezvous import RendezvousWorld
 from tests.simulator.rendezvous_scale import ScaleRounds

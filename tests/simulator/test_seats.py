@@ -20,13 +20,8 @@ from everstep.core.rendezvous.node_messages import (
     Seat,
     SeatWish,
 )
-from everstep.core.rendezvous.rendezvous import (
-    LinkClosed,
-    NodeMessage,
-    RendezvousConfig,
-    RendezvousMachine,
-    StopSeating,
-)
+from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import NodeMessage, StopSeating
 from everstep.core.rendezvous.seats import Seats
 
 TICK_S = 0.25
@@ -191,7 +186,7 @@ class KeepsTheSeatsOfTheDead(RendezvousMachine):
 
 class DoesNotWaitForTheLiving(RendezvousMachine):
     def tick(self, now):
-        self._return_deadline = None
+        self._return_window.deadline = None
         return super().tick(now)
 
 

@@ -174,7 +174,7 @@ WALL_CLOCK_FILES = frozenset(
     f"src/{PACKAGE}/{name}.py"
     for name in [
         *(
-            "lighthouse/app",
+            "lighthouse/http_api",
             "lighthouse/event_stream",
             "lighthouse/journal",
             "lighthouse/job",

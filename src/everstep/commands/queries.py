@@ -44,8 +44,8 @@ def events(args: Namespace) -> None:
     """Print a job's events, such as joins, failures and recoveries."""
     import msgspec
 
-    from everstep.link.operate import Subscription
     from everstep.link.subscribe import line
+    from everstep.link.subscription import Subscription
 
     with (
         contextlib.suppress(KeyboardInterrupt),

@@ -17,8 +17,9 @@ from everstep.core.types import joined
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.launcher.meeting import Failover
 from everstep.launcher.settings import JobSettings
-from everstep.lighthouse.app import CannotListen, Lighthouse
+from everstep.lighthouse.app import Lighthouse
 from everstep.lighthouse.failover import FailoverNode
+from everstep.lighthouse.own_port import CannotListen
 from everstep.link import local_lighthouses
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget

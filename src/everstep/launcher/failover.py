@@ -34,8 +34,8 @@ from everstep.launcher.meeting import Failover, Meeting
 from everstep.launcher.settings import JobSettings
 from everstep.lighthouse.failover import FailoverNode, Standing, new_agent_id
 from everstep.link import known_nodes, local_lighthouses
-from everstep.link.client import WARN_AFTER_S
 from everstep.link.known_nodes import KnownNodes
+from everstep.link.outage_log import WARN_AFTER_S
 from everstep.settings.config import is_loopback
 from everstep.settings.host_lists import scheduled_hosts
 

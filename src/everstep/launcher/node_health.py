@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 
 from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link.dial import LinkTarget
-from everstep.link.operate import connect, request
+from everstep.link.http_requests import connect, request
 
 # With less free space than this, the finding recommends a remedy.
 SHARED_MEMORY_MIB_MIN = 1024

@@ -3,10 +3,12 @@
 The lighthouse coordinates a job: it decides which replica groups train together. A *link* is a
 client's WebSocket to it, and a *journal* is the stored record from which it resumes a job.
 
-- `app` is the aiohttp app, and `listener` serves it on one port.
+- `app` is the aiohttp app, and `http_api` has its routes. `own_port` binds its port, and `listener`
+  serves it.
 - `jobs` passes the messages of replica groups to their job's state machine. `rendezvous` does the
   same for the messages of nodes. `job` runs one such state machine.
-- `journal` stores what must survive a restart in files, and `etcd` stores it in etcd.
+- `journal` stores what must survive a restart in files, and `etcd` stores it in etcd, through
+  `etcd_client`.
 - `failover` lets the lighthouse run in any *agent*, which is a node's `everstep run`. `door` is the
   agent's port that forwards to the lighthouse. `council_state` replicates the journal among agents.
 - `event_stream` and `site` show the jobs to programs and to people.

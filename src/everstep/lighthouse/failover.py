@@ -32,8 +32,8 @@ from everstep.link import auth
 from everstep.link.dial import LinkTarget
 from everstep.link.driver import Driver
 from everstep.link.endpoint_names import EndpointNames
+from everstep.link.http_requests import NOBODY_LEADS
 from everstep.link.letters import Letters
-from everstep.link.operate import NOBODY_LEADS
 from everstep.settings.config import LighthouseSettings
 
 # An exiting agent waits at most this long for the other agents to stop needing its vote.

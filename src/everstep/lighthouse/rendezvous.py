@@ -31,13 +31,8 @@ from everstep.core.rendezvous.node_messages import (
     ShowLogs,
     WorkersRunning,
 )
-from everstep.core.rendezvous.rendezvous import (
-    AdmitNode,
-    NodeMessage,
-    RendezvousConfig,
-    RendezvousMachine,
-    StopSeating,
-)
+from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
+from everstep.core.rendezvous.rendezvous_events import AdmitNode, NodeMessage, StopSeating
 from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.lighthouse.job import Job

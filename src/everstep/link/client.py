@@ -4,19 +4,20 @@ The link has its own thread and event loop, so that it answers while the trainin
 
 Messages that are sent while the link is down are dropped. They need no queue, because each
 connection begins with a Hello, which tells the lighthouse all that it needs to know of this client.
+
+This file has the thread and the loop that connects. traffic.py moves the frames of an open link,
+retries.py says when and where to try again, and outage_log.py tells people of a missing link.
 """
 
 import asyncio
 import collections
 import contextlib
-import dataclasses
 import logging
-import random
 import selectors
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 import aiohttp
 
@@ -33,26 +34,15 @@ from everstep.link.dial import (
     describe_error,
     dial,
 )
+from everstep.link.outage_log import OutageLog
+from everstep.link.retries import STABLE_LINK_S, Backoff, FirstLinkWait, with_doors
+from everstep.link.traffic import Traffic
 from everstep.net import fork_guard
 from everstep.net.peer_auth import set_tcp_options
 
-# The pause between connection attempts begins at RETRY_FIRST_S and doubles up to RETRY_MAX_S.
-RETRY_FIRST_S = 0.02
-RETRY_MAX_S = 2.0
-# This replaces RETRY_MAX_S if the client knows several addresses. A lighthouse that takes over
-# from another may have to handle a failure at once, so its clients must find it quickly.
-RETRY_MAX_OF_SEVERAL_S = 0.25
-# After a link that has lived this long, the pauses begin at RETRY_FIRST_S again.
-STABLE_LINK_S = 1.0
 # Even just before the overall connect timeout, an attempt gets this long. A shorter one could only
 # time out, and would hide the real error. So the overall timeout may be exceeded by this much.
 DIAL_TIMEOUT_MIN_S = 1.0
-QUEUE_MESSAGES_MAX = 1024
-# Under failover the client also tries the job's other nodes, up to this many addresses in all.
-URLS_MAX = 16
-# A warning is logged after this long without a link. The delay gives a lighthouse that starts
-# together with this process the time to begin listening.
-WARN_AFTER_S = 2.0
 
 log = logging.getLogger("everstep.link")
 
@@ -101,11 +91,8 @@ class LinkClient(Generic[MessageT]):
     ) -> None:
         self._target = target
         self._handler = handler
-        self._decode = decode
-        # The frames that wait to be sent. Each link has its own outbox, and None means no link.
-        self._outbox: collections.deque[bytes] | None = None
-        # To end the open link, set this future's result to the reason. It is None without a link.
-        self._end_reason: asyncio.Future[str] | None = None
+        self._traffic = Traffic(decode)
+        self._outage_log = OutageLog()
         self._has_ever_opened = False
         # True once the lighthouse has refused our protocol version. The client keeps trying.
         self.waits_for_upgrade = False
@@ -114,14 +101,9 @@ class LinkClient(Generic[MessageT]):
         self._last_message_was_refusal = False
         self._opened_or_gave_up = threading.Event()
         self._error: Exception | None = None
-        self._why_no_link = ""
-        # After a link is lost, this is when to warn that the lighthouse is gone, unless it is back.
-        self._warn_of_loss_at: float | None = None
-        self._has_warned_of_loss = False
         self._thread: threading.Thread | None = None
         self._selector: selectors.BaseSelector | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._wake_writer = asyncio.Event()
         self._connect_task: asyncio.Task[None] | None = None
         self._is_stopping = False
         # The descriptor of the socket of the link that was opened last, or -1.
@@ -161,23 +143,11 @@ class LinkClient(Generic[MessageT]):
 
     @property
     def is_open(self) -> bool:
-        return self._outbox is not None
+        return self._traffic.is_open
 
     def send(self, message: codec.LinkMessage) -> str:
         """Queue a message for the open link. Return "", or the reason why it was dropped."""
-        frame = codec.encode(message)
-        outbox = self._outbox
-        if outbox is None:
-            return "the link is down"
-        if len(outbox) >= QUEUE_MESSAGES_MAX:
-            # Give up this link with its queue. The client then connects again.
-            self._outbox = None
-            reason = f"{QUEUE_MESSAGES_MAX} messages wait already: the lighthouse does not read"
-            self.call(lambda: self._request_link_end(reason))
-            return reason
-        outbox.append(frame)
-        self.call(self._wake_writer.set)
-        return ""
+        return self._traffic.queue(codec.encode(message), self.call)
 
     def close(self, goodbye: Goodbye | None = None, timeout_s: float = 2.0) -> bool:
         """Send `goodbye` if the link is open, and end the link and its thread.
@@ -241,12 +211,8 @@ class LinkClient(Generic[MessageT]):
 
     async def _keep_connected(self) -> None:
         """Connect, and reconnect whenever the link ends. This raises only before the first link."""
-        give_up_at = time.monotonic() + self._target.connect_timeout_s
-        # Until the first link opens, this loop has two things to do on time: to warn at
-        # WARN_AFTER_S, and to raise at `give_up_at`. Attempts and pauses are cut short at whichever
-        # comes next.
-        next_deadline = min(give_up_at, time.monotonic() + WARN_AFTER_S)
-        backoff_s = RETRY_FIRST_S
+        first_wait = FirstLinkWait(self._target.connect_timeout_s)
+        backoff = Backoff()
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
         # Without a context of ours, True selects the default TLS checks.
         connector = aiohttp.TCPConnector(
@@ -255,74 +221,59 @@ class LinkClient(Generic[MessageT]):
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
             while not self._is_stopping:
                 began_at = time.monotonic()
-                try:
-                    await self._connect_once(
-                        session, None if self._has_ever_opened else next_deadline
-                    )
-                except LighthouseRefused as error:
-                    if error.code is RefusalCode.BAD_VERSION:
-                        # Assume that an upgrade is under way, and restart the timeout. If we gave
-                        # up, each failed start of this process would use up one restart of the job.
-                        self.waits_for_upgrade = True
-                        give_up_at = next_deadline = (
-                            time.monotonic() + self._target.connect_timeout_s
-                        )
-                    elif not self._has_ever_opened and error.code is not RefusalCode.BUSY:
-                        raise
-                    self._log_no_link(
-                        f"the lighthouse refuses this process ({error.code.value}): {error}",
-                        is_warning=self._has_ever_opened or error.code is RefusalCode.BAD_VERSION,
-                    )
-                except (
-                    aiohttp.ClientError,
-                    OSError,
-                    asyncio.TimeoutError,
-                    RemoteProtocolError,
-                ) as error:
-                    self._log_no_link(describe_error(error))
-                    could_not_connect = isinstance(
-                        error, aiohttp.ClientConnectorError | aiohttp.ServerTimeoutError
-                    )
-                    if could_not_connect:
-                        self._try_other_doors()
+                await self._attempt(session, first_wait)
                 now = time.monotonic()
-                if not self._has_ever_opened:
-                    if now >= give_up_at:
-                        limit_s = self._target.connect_timeout_s
-                        raise LighthouseUnreachable(
-                            self._unreachable_message(f"within {limit_s:g} s")
-                        )
-                    if now >= next_deadline:
-                        next_deadline = give_up_at
-                        log.warning(
-                            "%s; retrying for another %.0f s",
-                            self._unreachable_message("yet"),
-                            give_up_at - now,
-                        )
-                # The time since `began_at` covers the attempt, and the link's life if one opened.
-                if now - began_at > STABLE_LINK_S and self._has_ever_opened:
-                    backoff_s = RETRY_FIRST_S
-                pause_s = backoff_s * random.uniform(0.5, 1.0)
-                await asyncio.sleep(
-                    pause_s if self._has_ever_opened else min(pause_s, next_deadline - now)
-                )
-                backoff_s = min(backoff_s * 2, self._backoff_max_s)
+                if self._has_ever_opened:
+                    # The time since `began_at` covers the attempt, and the life of its link if any.
+                    if now - began_at > STABLE_LINK_S:
+                        backoff.reset()
+                    await asyncio.sleep(backoff.next_pause_s(self._target))
+                else:
+                    self._warn_or_give_up(first_wait, now)
+                    pause_s = backoff.next_pause_s(self._target)
+                    await asyncio.sleep(min(pause_s, first_wait.next_deadline - now))
 
-    @property
-    def _backoff_max_s(self) -> float:
-        """The longest pause between attempts. It shrinks if `_try_other_doors` adds addresses."""
-        return RETRY_MAX_OF_SEVERAL_S if len(self._target.urls) > 1 else RETRY_MAX_S
+    async def _attempt(self, session: aiohttp.ClientSession, first_wait: FirstLinkWait) -> None:
+        """Try to open and serve one link, and log a failure. Raises if it is futile to retry."""
+        soft_deadline = None if self._has_ever_opened else first_wait.next_deadline
+        try:
+            await self._connect_once(session, soft_deadline)
+        except LighthouseRefused as error:
+            if error.code is RefusalCode.BAD_VERSION:
+                # Assume that an upgrade is under way, and restart the timeout. If we gave up, each
+                # failed start of this process would use up one restart of the job.
+                self.waits_for_upgrade = True
+                first_wait.restart()
+            elif not self._has_ever_opened and error.code is not RefusalCode.BUSY:
+                raise
+            self._log_no_link(
+                f"the lighthouse refuses this process ({error.code.value}): {error}",
+                is_warning=self._has_ever_opened or error.code is RefusalCode.BAD_VERSION,
+            )
+        except (aiohttp.ClientError, OSError, asyncio.TimeoutError, RemoteProtocolError) as error:
+            self._log_no_link(describe_error(error))
+            could_not_connect = isinstance(
+                error, aiohttp.ClientConnectorError | aiohttp.ServerTimeoutError
+            )
+            if could_not_connect:
+                self._target = with_doors(self._target, self._doors)
+
+    def _warn_or_give_up(self, first_wait: FirstLinkWait, now: float) -> None:
+        """Act on the deadline for the first link that has passed, if one has."""
+        if now >= first_wait.give_up_at:
+            how_long = f"within {self._target.connect_timeout_s:g} s"
+            raise LighthouseUnreachable(
+                self._outage_log.unreachable_message(self._target, how_long)
+            )
+        if first_wait.take_due_warning(now):
+            log.warning(
+                "%s; retrying for another %.0f s",
+                self._outage_log.unreachable_message(self._target, "yet"),
+                first_wait.give_up_at - now,
+            )
 
     def _note_doors(self, doors: tuple[str, ...]) -> None:
         self._doors = doors
-
-    def _try_other_doors(self) -> None:
-        """Add the job's other nodes to the addresses to try, after a connection has failed."""
-        if not self._doors:
-            return
-        door_urls = [f"http://{door}" for door in self._doors]
-        urls = list(dict.fromkeys([*door_urls, *self._target.urls]))
-        self._target = dataclasses.replace(self._target, url=",".join(urls[:URLS_MAX]))
 
     async def _connect_once(
         self, session: aiohttp.ClientSession, soft_deadline: float | None
@@ -341,134 +292,46 @@ class LinkClient(Generic[MessageT]):
         detail = "closed by this process"
         try:
             outbox = self._on_link_opened()
-            detail = await self._serve(websocket, outbox)
+            detail = await self._traffic.serve(websocket, outbox, self._on_message)
         finally:
             self._on_link_closed(detail)
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(websocket.close(), 2 * CLOSE_TIMEOUT_S)
 
-    async def _serve(
-        self, websocket: aiohttp.ClientWebSocketResponse, outbox: collections.deque[bytes]
-    ) -> str:
-        """Read and write until the link ends. Return why it ended."""
-        assert self._end_reason is not None
-        reader = asyncio.create_task(self._read(websocket))
-        writer = asyncio.create_task(self._write(websocket, outbox))
-        ends: list[asyncio.Future[Any]] = [reader, writer, self._end_reason]
-        try:
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            if reader.done():
-                return reader.result()
-            if writer.done():
-                return describe_error(writer.exception())
-            # `_end_reason` is set, so this process ends the link. If that is because of `close`,
-            # the queued frames still go out, since one of them may be the Goodbye.
-            writer.cancel()
-            await asyncio.wait({writer})
-            while self._is_stopping and outbox:
-                await websocket.send_bytes(outbox.popleft())
-            return self._end_reason.result()
-        except ConnectionError as error:
-            return describe_error(error)
-        finally:
-            reader.cancel()
-            writer.cancel()
-            await asyncio.gather(reader, writer, return_exceptions=True)
-
-    async def _read(self, websocket: aiohttp.ClientWebSocketResponse) -> str:
-        """Pass each message to the handler until the link ends. Return why it ended."""
-        while True:
-            received = await websocket.receive()
-            if received.type is aiohttp.WSMsgType.BINARY:
-                try:
-                    message = self._decode(received.data)
-                except RemoteProtocolError as error:
-                    return f"the lighthouse sent {error}"
-                self._last_message_was_refusal = isinstance(message, Refused | NodeRefused)
-                self._handler.on_message(message)
-            elif received.type is aiohttp.WSMsgType.TEXT:
-                return "the lighthouse sent a text frame"
-            elif received.type is aiohttp.WSMsgType.CLOSE:
-                return f"closed by the lighthouse: {received.extra or received.data}"
-            else:
-                cause = websocket.exception()
-                if cause is not None:
-                    return describe_error(cause)
-                return "the connection to the lighthouse closed"
-
-    async def _write(
-        self, websocket: aiohttp.ClientWebSocketResponse, outbox: collections.deque[bytes]
-    ) -> None:
-        while True:
-            await self._wake_writer.wait()
-            self._wake_writer.clear()
-            while outbox:
-                # `_serve` may cancel this task during the await. That does not lose the popped
-                # frame, because aiohttp has taken all of it by then.
-                await websocket.send_bytes(outbox.popleft())
-
     def _on_link_opened(self) -> collections.deque[bytes]:
         """Tell the handler that a link is open, and return the link's new outbox."""
-        outbox = self._outbox = collections.deque()
-        self._end_reason = asyncio.get_running_loop().create_future()
+        outbox = self._traffic.open()
         if self._is_stopping:
             # `close` was called while this link was connecting, so end the link at once.
             self._begin_stop()
-        self._wake_writer.clear()
         self._has_ever_opened = True
         self._last_message_was_refusal = False
-        self._why_no_link = ""
-        self._warn_of_loss_at = None
-        if self._has_warned_of_loss:
-            self._has_warned_of_loss = False
-            log.warning("the lighthouse is back")
+        self._outage_log.link_opened()
         self._opened_or_gave_up.set()
         self._handler.on_open()
         return outbox
 
+    def _on_message(self, message: MessageT) -> None:
+        self._last_message_was_refusal = isinstance(message, Refused | NodeRefused)
+        self._handler.on_message(message)
+
     def _on_link_closed(self, detail: str) -> None:
-        self._outbox = None
-        self._end_reason = None
-        self._warn_of_loss_at = time.monotonic() + WARN_AFTER_S
-        if not self._is_stopping and not self._last_message_was_refusal:
+        self._traffic.close()
+        self._outage_log.link_closed()
+        if not self._last_message_was_refusal:
             self._log_no_link(detail)
         self._handler.on_close(detail)
 
     def _begin_stop(self) -> None:
         """End the open link in good order, or cancel the attempts to connect if none is open."""
         self._is_stopping = True
-        if self._end_reason is not None and not self._end_reason.done():
-            self._request_link_end("closed by this process")
-        elif self._connect_task is not None:
+        was_link_open = self._traffic.stop()
+        if not was_link_open and self._connect_task is not None:
             self._connect_task.cancel()
 
-    def _request_link_end(self, reason: str) -> None:
-        if self._end_reason is not None and not self._end_reason.done():
-            self._end_reason.set_result(reason)
-
     def _log_no_link(self, reason: str, is_warning: bool = False) -> None:
-        """Log why there is no link. Warn once if a lost link stays down for WARN_AFTER_S."""
-        if self._is_stopping:
-            return
-        if reason != self._why_no_link:
-            level = logging.WARNING if is_warning else logging.DEBUG
-            log.log(level, "not connected to the lighthouse at %s: %s", self._target.url, reason)
-        self._why_no_link = reason
-        if self._warn_of_loss_at is not None and time.monotonic() >= self._warn_of_loss_at:
-            self._warn_of_loss_at = None
-            self._has_warned_of_loss = True
-            log.warning(
-                "the lighthouse at %s is gone (%s). This process goes on, and connects again when "
-                "it is back; until then no failure is handled",
-                self._target.url,
-                reason,
-            )
-
-    def _unreachable_message(self, how_long: str) -> str:
-        return (
-            f"no lighthouse at {self._target.url} {how_long} ({self._why_no_link}): "
-            f"start one with `everstep lighthouse`, or correct {self._target.named_by}"
-        )
+        if not self._is_stopping:
+            self._outage_log.no_link(self._target, reason, is_warning=is_warning)
 
     # ---- threads and forks
 

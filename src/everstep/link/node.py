@@ -8,11 +8,10 @@ An agent calls `next_round`, which blocks until there is a round. It then runs i
 `wait_changed`.
 
 What to send is decided by NodeMachine (core/rendezvous/node.py). This file adds the link, the lock
-and the waiting.
+and the waiting. The warnings and errors of a node that gets no round are in node_advice.py.
 """
 
 import asyncio
-import functools
 import logging
 import threading
 import time
@@ -30,7 +29,6 @@ from everstep.core.rendezvous.node_messages import (
     LogsShown,
     NodeHealth,
     NodeHeartbeat,
-    NodeRefusal,
     NodeSpec,
     NodeWelcome,
     RendezvousClosed,
@@ -43,36 +41,17 @@ from everstep.core.rendezvous.node_messages import (
 )
 from everstep.core.status.node_news import NodeNews, Order
 from everstep.core.types import RendezvousRound
-from everstep.errors import (
-    ConfigError,
-    LighthouseUnreachable,
-    NodeExcluded,
-    NodeNeededElsewhere,
-    RendezvousEnded,
-    RendezvousTimedOut,
-)
+from everstep.errors import LighthouseUnreachable, RendezvousEnded
 from everstep.link import codec
 from everstep.link.client import LinkClient
 from everstep.link.dial import LinkTarget
+from everstep.link.node_advice import refusal_error, warn_who_is_missing
 
 LEAVE_TIMEOUT_S = 2.0
 # A node that waits for a round logs a warning if nothing has changed for this long.
 WARN_AFTER_S = 2.0
-# A newly started lighthouse keeps places free until the job's previous nodes have had time to
-# reconnect. A waiting node cannot tell whether that is why it waits, or whether it is a *spare*: a
-# node for which there is no place until another fails. So its warnings begin with these words.
-WAITING_PREFIX = "waiting: this takes a few seconds if the lighthouse has just started or moved"
 
 log = logging.getLogger("everstep.rendezvous")
-
-
-# Each replica group of a node has its own client. The cache limits them to one warning in total.
-@functools.cache
-def _warn_spare_once() -> None:
-    log.warning(
-        "%s. If it takes longer, this node is a spare, and replaces the first node that fails",
-        WAITING_PREFIX,
-    )
 
 
 class NodeClient:
@@ -178,41 +157,11 @@ class NodeClient:
                     self._host_store(round_to_host, open_store)
                     continue
                 has_news = self._wait_for_news()
-                if not has_news and not has_warned:
-                    has_warned = self._warn_who_is_missing()
-
-    def _warn_who_is_missing(self) -> bool:
-        """Log what this node waits for, and return True.
-
-        Without a link, log nothing and return False. LinkClient then warns that the lighthouse is
-        missing, which is more useful.
-        """
-        spec = self._machine.spec
-        if not self.is_open:
-            return False
-        # With `any_group`, the lighthouse may send this node to any group that lacks a node.
-        if spec.any_group and spec.max_nodes == 1:
-            _warn_spare_once()
-        elif spec.any_group:
-            log.warning(
-                "%s. If it takes longer, nodes are missing (a replica group needs %d nodes), "
-                "or all groups are complete and this one is a spare",
-                WAITING_PREFIX,
-                spec.min_nodes,
-            )
-        elif spec.min_nodes > 1:
-            log.warning(
-                "waiting for other nodes: this job needs %d; "
-                "start it on each, with the same --rdzv-id and address",
-                spec.min_nodes,
-            )
-        elif spec.max_nodes == 1:
-            log.warning(
-                "%s. If it takes longer, another node already runs these workers, and this one is "
-                "its spare; a replica group of its own needs another --replica-group-id",
-                WAITING_PREFIX,
-            )
-        return True
+                # Without a link, LinkClient warns that the lighthouse is missing, which is more
+                # useful.
+                if not has_news and not has_warned and self.is_open:
+                    warn_who_is_missing(self._machine.spec)
+                    has_warned = True
 
     def _host_store(self, round_: RendezvousRound, open_store: Callable[[], str]) -> None:
         """Open the round's store, and tell the lighthouse its address.
@@ -482,18 +431,8 @@ class NodeClient:
         if self._error is not None:
             raise self._error
         refusal = self._machine.take_refusal()
-        if refusal is None:
-            return
-        match refusal.code:
-            case NodeRefusal.EXCLUDED:
-                admit = self.target.command("nodes", "admit", self._machine.spec.machine_name)
-                raise NodeExcluded(f"{refusal.detail}. Repair it, then `{admit}`")
-            case NodeRefusal.NEEDED_ELSEWHERE:
-                raise NodeNeededElsewhere(refusal.needed_in)
-            case NodeRefusal.TIMEOUT:
-                raise RendezvousTimedOut(refusal.detail)
-            case NodeRefusal.NODE_ID_TAKEN | NodeRefusal.BAD_CONFIG:
-                raise ConfigError(refusal.detail)
+        if refusal is not None:
+            raise refusal_error(refusal, self.target, self._machine.spec.machine_name)
 
     def _raise_if_closed(self) -> None:
         closed = self._machine.closed

@@ -9,7 +9,8 @@ import logging
 
 from everstep.core.rendezvous.node_messages import NodeSpec, Seat, SeatWish
 from everstep.link.dial import LinkTarget
-from everstep.link.node import WAITING_PREFIX, NodeClient
+from everstep.link.node import NodeClient
+from everstep.link.node_advice import WAITING_PREFIX
 
 log = logging.getLogger("everstep.launcher")
 

@@ -21,7 +21,7 @@ from everstep.link import known_nodes, local_jobs, local_lighthouses
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.local_lighthouses import LocalLighthouse
-from everstep.link.operate import Subscription
+from everstep.link.subscription import Subscription
 from everstep.settings.config import job_token, manager_settings, named_job
 
 # The function `line` omits these fields from an event's details. `everstep events --json` has them.

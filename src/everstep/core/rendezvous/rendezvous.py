@@ -1,13 +1,17 @@
 """The lighthouse's side of one rendezvous, in which the nodes of one group of a job meet.
 
 The nodes agree on who takes part, on their ranks, and on the store's address. One such agreement is
-a *round*, and rounds.py handles it. This file tracks which nodes are connected, have died or have
-come back. A *link* is a node's connection to the lighthouse. A rendezvous that is *closed* forms no
+a *round*. A *link* is a node's connection to the lighthouse. A rendezvous that is *closed* forms no
 more rounds, for example because all its nodes have finished.
 
-Nothing is written to disk. After a restart of the lighthouse, each node reports its round in its
-NodeHello, and the round is restored from these reports. No new round begins until all nodes of the
-restored round are back, or until `return_timeout_s` have passed.
+lighthouse/rendezvous.py feeds this state machine with events and ticks. The machine tracks which
+nodes are connected, have died or have come back, and leaves the rest to its parts:
+
+    current_round.py, rounds.py   the round, and how it is formed and dissolved
+    restoration.py                how the round goes on after a restart of the lighthouse
+    closure.py                    when a closed rendezvous opens again
+    contenders.py                 two processes that claim one node_id
+    group_exclusions.py           machines that are barred from the job
 
 A *world* is a job without replica groups, whose nodes all meet in one rendezvous, as with torchrun.
 If its script asks for replica groups, the world is *regrouped*: its rendezvous is closed, and each
@@ -19,11 +23,13 @@ node that comes later and asks to join the world learns at once that it must ask
 import itertools
 import math
 
-import msgspec
-
 from everstep.core.lighthouse.failure_detector import LATENESS_MIN_S, Suspicion
 from everstep.core.messages import Cause, Close, Effect, LinkClosed, Log, Publish, SendToNodes
+from everstep.core.rendezvous.closure import Closure
+from everstep.core.rendezvous.contenders import Contenders
+from everstep.core.rendezvous.current_round import CurrentRound, Stage
 from everstep.core.rendezvous.exclusions import Exclusions
+from everstep.core.rendezvous.group_exclusions import GroupExclusions
 from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
     ExcludeNode,
@@ -41,6 +47,12 @@ from everstep.core.rendezvous.node_messages import (
     StoreHosted,
 )
 from everstep.core.rendezvous.rank_reports import event_of
+from everstep.core.rendezvous.rendezvous_events import (
+    AdmitNode,
+    NodeMessage,
+    RendezvousEvent,
+    StopSeating,
+)
 from everstep.core.rendezvous.rendezvous_nodes import (
     REASON_CHARS_MAX,
     RESTART_COUNT_MAX,
@@ -48,20 +60,14 @@ from everstep.core.rendezvous.rendezvous_nodes import (
     NodeRoster,
     RendezvousConfig,
 )
-from everstep.core.rendezvous.rounds import Rounds, Stage
+from everstep.core.rendezvous.restoration import Restoration, ReturnWindow
+from everstep.core.rendezvous.rounds import Rounds
 from everstep.core.rendezvous.seats import Seats
 from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.types import BoundedDict, RendezvousRound
+from everstep.core.types import RendezvousRound
 
-__all__ = [
-    "LinkClosed",
-    "NodeMessage",
-    "RendezvousConfig",
-    "RendezvousEvent",
-    "RendezvousMachine",
-    "Stage",
-]
+__all__ = ["LinkClosed", "RendezvousConfig", "RendezvousMachine"]
 
 _FINISHED = RendezvousClosed("every node has finished")
 _REGROUPED = RendezvousClosed("each node is a replica group", is_regrouped=True)
@@ -70,32 +76,8 @@ _WORLD_RUNS = (
     "other nodes run this job as one world: start all nodes with the same --replica-groups, or "
     "give this job another --rdzv-id"
 )
-# The maximum number of remembered contenders: processes that claim another process's node_id.
-CONTENDERS_MAX = 1000
 # The status names at most this many machines.
 MACHINES_MAX = 8
-
-
-class NodeMessage(msgspec.Struct, frozen=True):
-    """A node has sent this message on this link."""
-
-    link: int
-    message: FromNode
-
-
-class AdmitNode(msgspec.Struct, frozen=True):
-    """The operator lets an excluded node in again. Every group's rendezvous gets this event."""
-
-    node: str
-
-
-class StopSeating(msgspec.Struct, frozen=True):
-    """The operator stops the job, so all nodes are told, and none gets a seat any more."""
-
-    why: str
-
-
-RendezvousEvent = NodeMessage | LinkClosed | AdmitNode | StopSeating
 
 
 class RendezvousMachine:
@@ -115,37 +97,24 @@ class RendezvousMachine:
         self._config = config
         self._vacancies = vacancies if vacancies is not None else Vacancies()
         self._exclusions = exclusions if exclusions is not None else Exclusions()
-        self._announced_exclusions_version = self._exclusions.version
         self._roster = NodeRoster(config)
-        self._rounds = Rounds(config, self._roster)
+        self._group_exclusions = GroupExclusions(config.group, self._roster, self._exclusions)
+        self._contenders = Contenders(config.heartbeat_interval_s)
+        self._round = CurrentRound(config, self._roster)
+        self._rounds = Rounds(config, self._roster, self._round)
+        self._restoration = Restoration(config, self._round, self._rounds)
+        # While its `deadline` is set, nodes from before a restart of the lighthouse are awaited.
+        self._return_window = ReturnWindow()
+        # Its `message` is None while the rendezvous is open.
+        self._closure = Closure(self._roster, config.closed_kept_s)
         # Only a world that was regrouped has seats.
         self._seats: Seats | None = None
-        # `_answer_contender` keeps a time here for each contender. The key is the contender's
-        # *nonce*, the random id of its process.
-        self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # The earliest deadline of any node, as `next_deadline` last computed it. A tick that comes
         # much later shows that the lighthouse's own process was paused.
         self._wake_at = math.inf
 
-        # The *return window* is the first `return_timeout_s` of this rendezvous. If the lighthouse
-        # has restarted, the nodes of the last round are expected to reconnect within it.
-        self._return_window_ends_at = 0.0
-        # This is set only while such nodes are awaited, and no round is formed meanwhile. The wait
-        # begins when a restart becomes known: from `has_run_before`, or from a node's hello. It
-        # ends with the return window, or as soon as all nodes are back.
-        self._return_deadline: float | None = None
-
-        # The message that nodes get while the rendezvous is closed. It is None while it is open.
-        self._closed: RendezvousClosed | None = None
-        # A closed rendezvous whose nodes have all gone opens again at this instant.
-        self._reopen_at: float | None = None
-        # The ids of the nodes that have left, or were lost, since the rendezvous closed.
-        self._gone_after_close: set[str] = set()
-
     def start(self, now: float) -> list[Effect]:
-        self._return_window_ends_at = now + self._config.return_timeout_s
-        if self._config.has_run_before:
-            self._return_deadline = self._return_window_ends_at
+        self._return_window.open(self._config, now)
         return []
 
     def receive(self, event: RendezvousEvent, now: float) -> list[Effect]:
@@ -153,9 +122,7 @@ class RendezvousMachine:
         if isinstance(event, NodeMessage):
             out += self._on_message(event.link, event.message, now)
         elif isinstance(event, AdmitNode):
-            # Every group's machine gets this event, but `admit` succeeds only for the first one.
-            if self._exclusions.admit(event.node):
-                out.append(Publish(JobEvent(kind=EventKind.NODE_ADMITTED, node=event.node)))
+            out += self._group_exclusions.admit(event.node)
         elif isinstance(event, StopSeating):
             # Ignore the stop if no node is here. Otherwise the seats would remember the stop, and
             # apply it to the nodes of the job's next run.
@@ -164,7 +131,7 @@ class RendezvousMachine:
                 out += self._seats.end(event.why, is_stopped=True)
         else:
             self._roster.link_closed(event.link, event.detail or "its link closed", now)
-        return out + self._announce_exclusions() + self.tick(now)
+        return out + self._group_exclusions.announce() + self.tick(now)
 
     def tick(self, now: float) -> list[Effect]:
         self._extend_deadlines_if_paused(now)
@@ -173,14 +140,14 @@ class RendezvousMachine:
             if isinstance(lost, Suspicion):
                 out += self._declare_dead(lost, now)
         out += self._expire_host_deadline(now)
-        if self._return_deadline is not None and now >= self._return_deadline:
+        if self._return_window.deadline is not None and now >= self._return_window.deadline:
             out += self._stop_waiting_for_return()
-        if self._reopen_at is not None and now >= self._reopen_at:
+        if self._closure.reopen_at is not None and now >= self._closure.reopen_at:
             self._reopen()
         if self._may_change_rounds:
             out += self._rounds.form(now)
             out += self._redirect_idle_node(now)
-        if self._return_deadline is None and self._seats is not None:
+        if self._return_window.deadline is None and self._seats is not None:
             out += self._seats.assign(now)
         self._vacancies.set_in_use(self._config.group, not self.is_idle)
         return out + self._rounds.announce_waiting()
@@ -188,21 +155,21 @@ class RendezvousMachine:
     def next_deadline(self) -> float | None:
         node_deadlines = [
             self._roster.detector.next_deadline(),
-            self._rounds.host_deadline,
-            self._return_deadline,
+            self._round.host_deadline,
+            self._return_window.deadline,
         ]
         self._wake_at = min((at for at in node_deadlines if at is not None), default=math.inf)
-        deadlines = [*node_deadlines, self._reopen_at]
+        deadlines = [*node_deadlines, self._closure.reopen_at]
         if self._may_change_rounds:
             deadlines.append(self._rounds.next_forming_deadline())
-        if self._return_deadline is None and self._seats is not None:
+        if self._return_window.deadline is None and self._seats is not None:
             deadlines.append(self._seats.next_deadline())
         return min((at for at in deadlines if at is not None), default=None)
 
     @property
     def is_idle(self) -> bool:
         """Whether the rendezvous is open, has no node, and expects none back after a restart."""
-        return not self._roster.nodes and self._closed is None and self._return_deadline is None
+        return not self._roster.nodes and self._may_change_rounds
 
     @property
     def is_seating(self) -> bool:
@@ -211,21 +178,21 @@ class RendezvousMachine:
 
     def status(self) -> dict[str, object]:
         """Return this rendezvous' entry in the job's status, as plain JSON values."""
-        named = itertools.islice(self._rounds.ranks, MACHINES_MAX)
+        named = itertools.islice(self._round.ranks, MACHINES_MAX)
         nodes = self._roster.nodes
         specs = [nodes[node_id].spec for node_id in named if node_id in nodes]
         return {
-            **self._rounds.status(),
+            **self._round.status(waiting=len(self._rounds.barrier.arrived)),
             "machines": [spec.machine_name for spec in specs],
             "restarts_max": max((spec.max_restarts for spec in specs), default=0),
             "nodes": len(nodes),
-            "closed": self._closed.reason if self._closed is not None else None,
+            "closed": self._closure.message.reason if self._closure.message is not None else None,
         }
 
     @property
     def _may_change_rounds(self) -> bool:
         """Whether the rendezvous is open, and waits for no nodes from before a restart."""
-        return self._return_deadline is None and self._closed is None
+        return self._return_window.deadline is None and self._closure.message is None
 
     # ---- deadlines
 
@@ -240,24 +207,24 @@ class RendezvousMachine:
             return
         self._wake_at = math.inf
         extension_s = lateness + LATENESS_MIN_S
-        if self._rounds.host_deadline is not None:
-            self._rounds.host_deadline += extension_s
-        if self._return_deadline is not None:
-            self._return_deadline += extension_s
+        if self._round.host_deadline is not None:
+            self._round.host_deadline += extension_s
+        if self._return_window.deadline is not None:
+            self._return_window.deadline += extension_s
 
     def _expire_host_deadline(self, now: float) -> list[Effect]:
         """Treat the node that is to host the round's store as dead if it opens none in time."""
-        host_deadline = self._rounds.host_deadline
-        if host_deadline is None or now < host_deadline or self._rounds.host is None:
+        host_deadline = self._round.host_deadline
+        if host_deadline is None or now < host_deadline or self._round.host is None:
             return []
         detail = f"it opened no store for the round within {self._config.host_timeout_s:g} s"
-        return self._declare_dead(Suspicion(self._rounds.host, Cause.NO_READY, detail), now)
+        return self._declare_dead(Suspicion(self._round.host, Cause.NO_READY, detail), now)
 
     def _stop_waiting_for_return(self) -> list[Effect]:
-        self._return_deadline = None
+        self._return_window.deadline = None
         out: list[Effect] = []
-        if self._rounds.has_too_few_nodes:
-            missing = self._rounds.size - len(self._rounds.ranks)
+        if self._round.has_too_few_nodes:
+            missing = self._round.size - len(self._round.ranks)
             why = f"{missing} nodes did not come back after a restart of the lighthouse"
             out += self._rounds.dissolve(why)
         # Close the rendezvous if the round still stands and its nodes have all finished.
@@ -284,8 +251,8 @@ class RendezvousMachine:
                     return [refusal, *self._remove(node, "it is excluded", now)]
                 return self._join(node, last_round)
             case ExcludeNode(reason):
-                return self._exclude(node.spec.machine_name, reason)
-            case NodeStands(round_, health) if self._rounds.is_in(node_id, round_):
+                return self._group_exclusions.exclude(node.spec.machine_name, reason)
+            case NodeStands(round_, health) if self._round.has(node_id, round_):
                 node.health = health
                 return self._check_round(f"node {node_id} is {health.value}")
             case StoreHosted(round_, address):
@@ -325,7 +292,7 @@ class RendezvousMachine:
     def _join(
         self, node: Node, last_round: RendezvousRound | None, rank: int | None = None
     ) -> list[Effect]:
-        if self._closed is not None:
+        if self._closure.message is not None:
             return [self._send_closed(node)]
         return self._rounds.join(node, last_round, rank)
 
@@ -337,24 +304,27 @@ class RendezvousMachine:
         # Only a node that wants a seat sends a `wish`. `wish.seat` is the seat that it holds
         # already, if any.
         wants_new_seat = hello.wish is not None and hello.wish.seat is None
-        out = self._update_exclusions(hello, now)
+        out = self._group_exclusions.on_hello(
+            hello, now, is_from_before_restart=self._is_from_before_restart(hello)
+        )
         why_excluded = self._exclusions.why_excluded(spec.machine_name)
         # An excluded node may reconnect to the round or seat that it has, but gets no new one.
         if why_excluded and (hello.is_joining or wants_new_seat):
             return [*out, _refusal(link, NodeRefusal.EXCLUDED, why_excluded)]
 
         old = self._roster.nodes.get(spec.node_id)
-        # If the nonces differ, another process has this node_id. Unless that process is still
-        # connected, it counts as dead, and the new one takes its place.
+        # A *nonce* is the random id of a process. If the nonces differ, another process has this
+        # node_id. Unless that is still connected, it counts as dead, and the new one takes over.
         if old is not None and old.spec.nonce != spec.nonce:
             if old.link is not None and old.link != link:
-                return out + self._answer_contender(old, link, hello, now)
+                return out + self._contenders.answer(old, link, hello, now)
             superseded = Suspicion(spec.node_id, Cause.SUPERSEDED, "a new process has its node_id")
             out += self._declare_dead(superseded, now)
 
         if why_invalid := self._roster.why_invalid(hello):
             return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, why_invalid)]
-        if wants_new_seat and self._closed is None and self._rounds.stage is Stage.COMPLETE:
+        is_world_running = self._closure.message is None and self._round.stage is Stage.COMPLETE
+        if wants_new_seat and is_world_running:
             return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, _WORLD_RUNS)]
         return out + self._welcome(link, hello, now)
 
@@ -362,38 +332,6 @@ class RendezvousMachine:
         # `life` is an id that changes when the lighthouse restarts. The hello has the id that the
         # node was last welcomed with, or "" if it never was.
         return hello.lighthouse not in ("", self._config.life)
-
-    def _update_exclusions(self, hello: NodeHello, now: float) -> list[Effect]:
-        """Take over the exclusions from before a restart, and exclude a node that keeps failing."""
-        if self._is_from_before_restart(hello):
-            for excluded in hello.excluded:
-                self._exclusions.add(excluded.machine, excluded.reason)
-        if why := self._exclusions.note_connect(hello.node, now):
-            return self._exclude(hello.node.machine_name, why)
-        return []
-
-    def _answer_contender(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:
-        """Answer a new process (the *contender*) that claims the node_id of a connected process.
-
-        The old process may be alive, or may have died without closing its link. Until that is
-        known, each hello of the contender is answered by closing its link, so that it tries again.
-        If the old process times out meanwhile, the contender gets the id. If the old process sends
-        a message, it is alive, and the contender is refused.
-        """
-        node_id = hello.node.node_id
-        nonce = hello.node.nonce
-        if nonce not in self._proof_of_life_after:
-            # Only a message after this time proves that the old process lives. One that arrives
-            # sooner may have been sent just before it died.
-            self._proof_of_life_after[nonce] = now + self._config.heartbeat_interval_s
-        if old.heard_at < self._proof_of_life_after[nonce]:
-            why = f"node id {node_id} is connected from another process; checking that it lives"
-            return [Close(link, why)]
-        why = (
-            f"node id {node_id} belongs to another live process of group {hello.group!r}: give "
-            "each node an id of its own"
-        )
-        return [_refusal(link, NodeRefusal.NODE_ID_TAKEN, why)]
 
     def _welcome(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
         spec = hello.node
@@ -406,9 +344,8 @@ class RendezvousMachine:
         out.append(SendToNodes(welcome, (link,)))
         if self._exclusions.nodes:
             out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
-        if self._is_from_before_restart(hello) and now < self._return_window_ends_at:
-            # The hello shows that the lighthouse has restarted. Wait for the other nodes, too.
-            self._return_deadline = self._return_window_ends_at
+        if self._is_from_before_restart(hello):
+            self._return_window.note_restart(now)
         if hello.wish is None:
             return out + self._restore_node(node, hello, now)
         # The node wants a seat. The first such node turns the world into replica groups.
@@ -418,53 +355,32 @@ class RendezvousMachine:
 
     def _restore_node(self, node: Node, hello: NodeHello, now: float) -> list[Effect]:
         """Continue from where this node was when its link or the lighthouse failed."""
-        if self._begins_new_run(hello):
+        if self._closure.begins_new_run(hello):
             self._reopen()
         out: list[Effect] = []
         if hello.is_closed:
             out += self._close(_CLOSED_BEFORE)
-        elif self._closed is not None and not hello.is_joining:
+        elif self._closure.message is not None and not hello.is_joining:
             out.append(self._send_closed(node))
 
         last_round = hello.last
         if last_round is not None:
-            self._rounds.note_round_number(last_round.round)
-            awaits_returns = self._return_deadline is not None
-            claims_membership = hello.is_member
-            if claims_membership and self._rounds.is_in(node.spec.node_id, last_round.round):
-                # Only the node's link had failed, and the node is still in its round.
-                out += self._rounds.resend_waiting(node)
-            elif claims_membership:
-                # The lighthouse has restarted, or the node is out of the round without knowing it.
-                out += self._rounds.rejoin(node, last_round, awaits_returns)
-            elif awaits_returns:
-                # The node was between two rounds when the lighthouse restarted.
-                self._rounds.remember_rank(node, last_round)
+            out += self._restoration.take_report(
+                node,
+                last_round,
+                claims_membership=hello.is_member,
+                awaits_returns=self._return_window.deadline is not None,
+            )
 
         if hello.is_joining and last_round is not None:
             out += self._join(node, last_round.round, last_round.rank)
         elif hello.is_joining:
             out += self._join(node, None)
 
-        if self._return_deadline is not None and self._rounds.are_all_back:
-            self._return_deadline = None
-            # End the return window too, so that a later hello does not start the wait again.
-            self._return_window_ends_at = now
+        if self._return_window.deadline is not None and self._restoration.are_all_back:
+            self._return_window.end_early(now)
         # This does nothing while the machine still waits for nodes from before a restart.
         return out + self._check_round("its nodes are back")
-
-    def _begins_new_run(self, hello: NodeHello) -> bool:
-        """Return whether this hello begins a new run, for which a closed rendezvous opens again.
-
-        A closed rendezvous stays closed for `closed_kept_s`, to turn latecomers away. But a node
-        that has left after the closing is no latecomer. If it comes back to join, and is the only
-        node here, somebody has started the job again.
-        """
-        # A newly started node may connect, and send its hello, before it asks for its first round.
-        is_newly_started = hello.last is None and not hello.is_closed
-        is_about_to_join = hello.is_joining or is_newly_started
-        saw_the_close = hello.node.node_id in self._gone_after_close
-        return is_about_to_join and saw_the_close and len(self._roster.nodes) == 1
 
     # ---- a node goes
 
@@ -475,7 +391,7 @@ class RendezvousMachine:
             return []
         self._exclusions.note_loss(node.spec, f"its agent was lost, {lost.detail}", now)
         out: list[Effect] = []
-        is_in_round = self._rounds.stage is Stage.COMPLETE and lost.member in self._rounds.ranks
+        is_in_round = self._round.stage is Stage.COMPLETE and lost.member in self._round.ranks
         # A node whose link has closed has gone by itself, so it is not reported as evicted.
         if is_in_round and lost.cause is not Cause.LINK_CLOSED:
             event = JobEvent(
@@ -504,10 +420,7 @@ class RendezvousMachine:
                 # The last node is gone. Undo the regrouping, since the next job with this id may
                 # want to run as a world.
                 self._reopen()
-        if self._closed is not None:
-            self._gone_after_close.add(node_id)
-            if not self._roster.nodes and self._reopen_at is None:
-                self._reopen_at = now + self._config.closed_kept_s
+        self._closure.note_gone(node_id, now)
         return out
 
     def _redirect_idle_node(self, now: float) -> list[Effect]:
@@ -535,26 +448,6 @@ class RendezvousMachine:
         self._vacancies.set_lacking(group, self._rounds.recount_lacking(), now)
         return out
 
-    def _exclude(self, name: str, reason: str) -> list[Effect]:
-        if not self._exclusions.add(name, reason):
-            why = "it is excluded already, or the list of excluded nodes is full"
-            return [Log("node not excluded", {"node": name, "why": why})]
-        event = JobEvent(
-            kind=EventKind.NODE_EXCLUDED,
-            group=self._config.group,
-            node=name,
-            evidence=reason[:REASON_CHARS_MAX],
-        )
-        return [Publish(event)]
-
-    def _announce_exclusions(self) -> list[Effect]:
-        """Send the list of excluded machines to all nodes, if it has changed."""
-        if self._announced_exclusions_version == self._exclusions.version:
-            return []
-        self._announced_exclusions_version = self._exclusions.version
-        links = self._roster.links(self._roster.nodes)
-        return [SendToNodes(NodesExcluded(self._exclusions.nodes), links)] if links else []
-
     # ---- closing
 
     def _check_round(self, why: str) -> list[Effect]:
@@ -565,25 +458,25 @@ class RendezvousMachine:
         if not self._may_change_rounds:
             return []
         out = self._rounds.dissolve_if_too_few(why)
-        if self._rounds.is_finished:
+        if self._round.is_finished:
             out += self._close(_FINISHED)
         return out
 
     def _close(self, closed: RendezvousClosed) -> list[Effect]:
-        if self._closed is not None:
+        if self._closure.message is not None:
             return []
-        self._closed = closed
+        self._closure.message = closed
         # A closed rendezvous lacks no nodes. With a count of 0, the time does not matter.
         self._vacancies.set_lacking(self._config.group, lacking=0, now=0.0)
         return self._rounds.close(closed)
 
     def _regroup(self) -> list[Effect]:
         """Close the world as regrouped, even if it is closed already, and set up the seats."""
-        self._reopen_at = None
+        self._closure.reopen_at = None
         if self._seats is not None:
             return []
         self._seats = self._make_seats()
-        self._closed = _REGROUPED
+        self._closure.message = _REGROUPED
         return self._rounds.close(_REGROUPED)
 
     def _make_seats(self) -> Seats:
@@ -591,14 +484,12 @@ class RendezvousMachine:
         return Seats(self._roster)
 
     def _send_closed(self, node: Node) -> Effect:
-        assert self._closed is not None
-        return SendToNodes(self._closed, self._roster.links([node.spec.node_id]))
+        assert self._closure.message is not None
+        return SendToNodes(self._closure.message, self._roster.links([node.spec.node_id]))
 
     def _reopen(self) -> None:
-        self._closed = None
-        self._reopen_at = None
+        self._closure.reopen()
         self._rounds.is_closed = False
-        self._gone_after_close.clear()
         self._seats = None
 
 

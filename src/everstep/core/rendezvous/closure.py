@@ -1,0 +1,48 @@
+"""Remembers that a rendezvous is closed, and says when it may open again.
+
+A rendezvous that is *closed* forms no more rounds, for example because all its nodes have finished.
+It stays closed for `closed_kept_s` after its last node has gone, to turn latecomers away. It opens
+sooner if somebody starts the job again. rendezvous.py does the closing and the opening.
+"""
+
+from everstep.core.rendezvous.node_messages import NodeHello, RendezvousClosed
+from everstep.core.rendezvous.rendezvous_nodes import NodeRoster
+
+
+class Closure:
+    """Whether one rendezvous is closed, and which nodes have gone since."""
+
+    def __init__(self, roster: NodeRoster, closed_kept_s: float) -> None:
+        self._roster = roster
+        self._closed_kept_s = closed_kept_s
+        # The message that nodes get while the rendezvous is closed. It is None while it is open.
+        self.message: RendezvousClosed | None = None
+        # A closed rendezvous whose nodes have all gone opens again at this instant.
+        self.reopen_at: float | None = None
+        # The ids of the nodes that have left, or were lost, since the rendezvous closed.
+        self._gone_after_close: set[str] = set()
+
+    def note_gone(self, node_id: str, now: float) -> None:
+        """Note that a node was just removed from the roster. An open rendezvous ignores that."""
+        if self.message is None:
+            return
+        self._gone_after_close.add(node_id)
+        if not self._roster.nodes and self.reopen_at is None:
+            self.reopen_at = now + self._closed_kept_s
+
+    def begins_new_run(self, hello: NodeHello) -> bool:
+        """Return whether this hello begins a new run, for which a closed rendezvous opens again.
+
+        A node that has left after the closing is no latecomer. If it comes back to join, and is the
+        only node here, somebody has started the job again.
+        """
+        # A newly started node may connect, and send its hello, before it asks for its first round.
+        is_newly_started = hello.last is None and not hello.is_closed
+        is_about_to_join = hello.is_joining or is_newly_started
+        saw_the_close = hello.node.node_id in self._gone_after_close
+        return is_about_to_join and saw_the_close and len(self._roster.nodes) == 1
+
+    def reopen(self) -> None:
+        self.message = None
+        self.reopen_at = None
+        self._gone_after_close.clear()

@@ -1,0 +1,42 @@
+"""Decides whether a new process may take the node_id of a process that is still connected.
+
+The new process is a *contender*. The old process may be alive, or may have died without closing its
+connection (*link*). Until that is known, each hello of the contender is answered by closing its
+link, so that it tries again. If the old process times out meanwhile, rendezvous.py gives the id to
+the contender. If the old process sends a message, it is alive, and the contender is refused.
+"""
+
+from everstep.core.messages import Close, Effect, SendToNodes
+from everstep.core.rendezvous.node_messages import NodeHello, NodeRefusal, NodeRefused
+from everstep.core.rendezvous.rendezvous_nodes import Node
+from everstep.core.types import BoundedDict
+
+# The maximum number of remembered contenders.
+CONTENDERS_MAX = 1000
+
+
+class Contenders:
+    """The contenders of one rendezvous."""
+
+    def __init__(self, heartbeat_interval_s: float) -> None:
+        self._heartbeat_interval_s = heartbeat_interval_s
+        # `answer` keeps a time here for each contender. The key is the contender's *nonce*, the
+        # random id of its process.
+        self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
+
+    def answer(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:
+        """Answer a contender that has sent `hello` on `link`, and claims the node_id of `old`."""
+        node_id = hello.node.node_id
+        nonce = hello.node.nonce
+        if nonce not in self._proof_of_life_after:
+            # Only a message after this time proves that the old process lives. One that arrives
+            # sooner may have been sent just before it died.
+            self._proof_of_life_after[nonce] = now + self._heartbeat_interval_s
+        if old.heard_at < self._proof_of_life_after[nonce]:
+            why = f"node id {node_id} is connected from another process; checking that it lives"
+            return [Close(link, why)]
+        why = (
+            f"node id {node_id} belongs to another live process of group {hello.group!r}: give "
+            "each node an id of its own"
+        )
+        return [SendToNodes(NodeRefused(NodeRefusal.NODE_ID_TAKEN, why), (link,))]

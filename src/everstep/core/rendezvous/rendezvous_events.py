@@ -1,0 +1,32 @@
+"""The events that the lighthouse's server feeds to the state machine of a rendezvous.
+
+lighthouse/rendezvous.py creates them, and `RendezvousMachine.receive` (rendezvous.py) takes them. A
+*link* is a node's connection to the lighthouse, known by its number.
+"""
+
+import msgspec
+
+from everstep.core.messages import LinkClosed
+from everstep.core.rendezvous.node_messages import FromNode
+
+
+class NodeMessage(msgspec.Struct, frozen=True):
+    """A node has sent this message on this link."""
+
+    link: int
+    message: FromNode
+
+
+class AdmitNode(msgspec.Struct, frozen=True):
+    """The operator lets an excluded node in again. Every group's rendezvous gets this event."""
+
+    node: str
+
+
+class StopSeating(msgspec.Struct, frozen=True):
+    """The operator stops the job, so all nodes are told, and none gets a seat (seats.py)."""
+
+    why: str
+
+
+RendezvousEvent = NodeMessage | LinkClosed | AdmitNode | StopSeating

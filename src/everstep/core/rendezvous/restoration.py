@@ -1,0 +1,147 @@
+"""Lets a rendezvous go on after a restart of the lighthouse, from what its nodes report.
+
+A rendezvous writes nothing to disk. Instead each node reports its last *round*, the agreement on
+ranks and a store, in the NodeHello with which it reconnects. That round is then *restored*: it is
+COMPLETE at once, and gains its nodes one by one as they come back. If the round is over, its nodes
+only keep their ranks for the next one.
+
+A `life` is an id that changes when the lighthouse restarts. A round's `life` tells in which run of
+the lighthouse it was formed.
+
+rendezvous.py has one object of each class here. `ReturnWindow` says how long to wait for the nodes,
+and `Restoration` handles their reports.
+"""
+
+from everstep.core.messages import Effect, Log
+from everstep.core.rendezvous.current_round import CurrentRound, Stage
+from everstep.core.rendezvous.node_messages import RoundDissolved, RoundInfo
+from everstep.core.rendezvous.rendezvous_nodes import Node, RendezvousConfig
+from everstep.core.rendezvous.rounds import Rounds, send_to
+
+_WENT_ON_WITHOUT = "the others went on without this node, since nothing was heard from it"
+
+
+class ReturnWindow:
+    """The first `return_timeout_s` of a rendezvous, in which the nodes of its last round return.
+
+    The rendezvous waits for them only if a restart becomes known in this time: from the setting
+    `has_run_before`, or from a node's hello.
+    """
+
+    def __init__(self) -> None:
+        self._ends_at = 0.0
+        # This is set only while nodes are awaited, and no round is formed meanwhile.
+        self.deadline: float | None = None
+
+    def open(self, config: RendezvousConfig, now: float) -> None:
+        self._ends_at = now + config.return_timeout_s
+        if config.has_run_before:
+            self.deadline = self._ends_at
+
+    def note_restart(self, now: float) -> None:
+        """Wait for the other nodes too, since a hello shows that the lighthouse has restarted."""
+        if now < self._ends_at:
+            self.deadline = self._ends_at
+
+    def end_early(self, now: float) -> None:
+        """Stop waiting, since all nodes are back. A later hello does not start the wait again."""
+        self.deadline = None
+        self._ends_at = now
+
+
+class Restoration:
+    """Handles the last round that a node reports when it reconnects, after a restart or not."""
+
+    def __init__(self, config: RendezvousConfig, round_: CurrentRound, rounds: Rounds) -> None:
+        self._config = config
+        self._round = round_
+        self._rounds = rounds
+        self._barrier = rounds.barrier
+        # The number and size of the newest round that a node has reported from before a restart of
+        # the lighthouse. They are 0 if there is none.
+        self._pre_restart_number = 0
+        self._pre_restart_size = 0
+
+    def take_report(
+        self, node: Node, last: RoundInfo, *, claims_membership: bool, awaits_returns: bool
+    ) -> list[Effect]:
+        """Handle a hello's report that the node's last round is `last`.
+
+        With `claims_membership`, the node believes that it is still in that round. With
+        `awaits_returns`, the lighthouse still waits for the nodes from before its restart.
+        """
+        self._rounds.note_round_number(last.round)
+        if not claims_membership:
+            if awaits_returns:
+                # The node was between two rounds when the lighthouse restarted.
+                self._remember_rank(node, last)
+            return []
+        if self._round.has(node.spec.node_id, last.round):
+            # Only the node's link had failed, and the node is still in its round.
+            return self._rounds.resend_waiting(node)
+        if awaits_returns:
+            return self._rejoin(node, last)
+        # The node is out of the round without knowing it.
+        return send_to(node, RoundDissolved(last.round, _WENT_ON_WITHOUT))
+
+    @property
+    def are_all_back(self) -> bool:
+        """Whether all nodes of the last round before the lighthouse's restart have reconnected."""
+        is_complete = self._round.stage is Stage.COMPLETE
+        back = self._round.ranks if is_complete else self._barrier.previous_ranks
+        return self._pre_restart_size > 0 and len(back) == self._pre_restart_size
+
+    def _rejoin(self, node: Node, last: RoundInfo) -> list[Effect]:
+        """Put a node back into the round that it claims to be in, or tell it that this is over."""
+        out: list[Effect] = []
+        is_from_before_restart = last.round.life != self._config.life
+        # A node may report a round that is over: another node has asked for the next one, or has
+        # reported a later one. Such a round must not be restored.
+        if is_from_before_restart and last.round.n > self._rounds.highest_ended_number:
+            out += self._restore(last)
+        if not self._round.has_place_for(last):
+            self._remember_rank(node, last)
+            return out + send_to(node, RoundDissolved(last.round, _WENT_ON_WITHOUT))
+        self._round.put_back(node.spec.node_id, last)
+        are_enough_back = not self._round.has_too_few_nodes
+        if are_enough_back:
+            fields: dict[str, object] = {
+                "group": self._config.group,
+                "round": str(self._round.id),
+                "nodes": self._round.size,
+            }
+            out.append(Log("round goes on after a restart", fields))
+        return out
+
+    def _restore(self, last: RoundInfo) -> list[Effect]:
+        """Make `last` the COMPLETE round. It starts empty, and `_rejoin` adds its nodes.
+
+        Nothing changes if a round is HOSTING, or if the complete round is at least as new.
+        """
+        out: list[Effect] = []
+        complete = self._round.id if self._round.stage is Stage.COMPLETE else None
+        if complete is not None and complete.n < last.round.n:
+            out += self._rounds.dissolve("a node has come back from a later round")
+        if self._round.stage is Stage.FORMING:
+            self._round.restore(last)
+            self._pre_restart_number = last.round.n
+            self._pre_restart_size = last.size
+        return out
+
+    def _remember_rank(self, node: Node, last: RoundInfo) -> None:
+        """Note the rank that a node had before the restart, so that it keeps it in the next round.
+
+        This is for a node whose round `last` is over, and so is not restored.
+        """
+        if self._round.stage is not Stage.FORMING or last.round.life == self._config.life:
+            return
+        if last.round.n > self._pre_restart_number:
+            # This node knows a newer round, so forget the ranks that were noted for an older one.
+            self._barrier.reopen({})
+            self._pre_restart_number = last.round.n
+            self._pre_restart_size = last.size
+        if last.round.n == self._pre_restart_number:
+            self._barrier.previous_ranks[node.spec.node_id] = last.rank
+            if node.spec.node_id not in self._barrier.arrived:
+                # Expect the node back.
+                self._barrier.absent.add(node.spec.node_id)

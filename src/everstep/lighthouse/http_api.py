@@ -1,0 +1,172 @@
+"""The lighthouse's HTTP API: its routes, and who may use them.
+
+app.py adds these routes to the lighthouse's app. They are called by commands such as `everstep
+status` (link/operate.py), by the web page, and by *agents*, which are the nodes' `everstep run`. A
+*group* is a replica group.
+
+    /api/v1/status        JSON with every job's quorum, round and members
+    /api/v1/events        a job's event log, as server-sent events
+    /api/v1/watch         summaries for the web page, as server-sent events
+    /api/v1/report        ?job=: the job's web page in one file
+    /api/v1/log           ?job=&group=: the stack traces of a group that failed, or with &now=1 the
+                          latest output of its running workers
+    /api/v1/drain         POST ?job=&group=: let a group leave at a step boundary
+    /api/v1/stop          POST ?job=: let every group leave at one step boundary
+    /api/v1/restart       POST ?job=&group=: have the group's agent restart it
+    /api/v1/kill          POST ?job=&group=: have the group's agent kill one of its workers
+    /api/v1/alarms        POST ?job=&ask=: take the notifications that are due, for an agent to send
+    /api/v1/keep          POST ?job=&group=: if groups' states have diverged, keep this group's
+    /api/v1/admit-node    POST ?job=&node=: let an excluded node join again
+    /api/v1/new-history   POST ?job=: give up the state that the job's members hold
+    /metrics              the jobs' figures for Prometheus
+    /healthz              "ok" to anybody
+
+If a job token is set, /api and /metrics need the token or a key made from it (link/auth.py). A
+read-only key is not enough for a POST, or for a log with &now=1. With the setting `own_user_reads`,
+local processes of the user who runs the lighthouse may read without a key (same_user.py).
+"""
+
+import contextlib
+import time
+from collections.abc import Iterator
+
+import msgspec
+from aiohttp import web
+
+from everstep import __version__
+from everstep.compat.releases import NO_CRASH_LOOPS
+from everstep.core.messages import PROTOCOL_VERSION
+from everstep.core.status.alarms import Ask
+from everstep.lighthouse.jobs import Jobs, NotDurable
+from everstep.lighthouse.metrics import exposition
+from everstep.lighthouse.same_user import is_of_this_user
+from everstep.lighthouse.site import Site
+from everstep.link import auth
+from everstep.settings.config import LighthouseSettings
+
+
+class HttpApi:
+    """Answers all HTTP requests except those for links and for the web page itself."""
+
+    def __init__(self, settings: LighthouseSettings, jobs: Jobs, site: Site) -> None:
+        self._token = settings.token
+        self._own_user_reads = settings.own_user_reads
+        self._jobs = jobs
+        self._site = site
+        self._started_at = time.monotonic()
+
+    def add_to(self, app: web.Application) -> None:
+        app.router.add_get("/api/v1/status", self._status)
+        app.router.add_get("/api/v1/events", self._events)
+        app.router.add_get("/api/v1/watch", self._watch)
+        app.router.add_get("/api/v1/log", self._log)
+        app.router.add_get("/api/v1/report", self._report)
+        app.router.add_post(
+            "/api/v1/{request:drain|stop|restart|kill|keep|admit-node|new-history}", self._operate
+        )
+        app.router.add_post("/api/v1/alarms", self._alarms)
+        app.router.add_post("/api/v1/admit", self._admit_group)
+        app.router.add_get("/metrics", self._metrics)
+        app.router.add_get("/healthz", self._healthz)
+
+    async def _healthz(self, _: web.Request) -> web.Response:
+        return web.Response(text="ok\n")
+
+    async def _status(self, request: web.Request) -> web.Response:
+        self._require_access(request, "read")
+        status = {
+            "version": __version__,
+            "protocol_version": PROTOCOL_VERSION,
+            "at": time.time(),
+            "uptime_s": round(time.monotonic() - self._started_at, 3),
+            "jobs": self._jobs.status(),
+        }
+        return web.Response(body=msgspec.json.encode(status), content_type="application/json")
+
+    async def _events(self, request: web.Request) -> web.StreamResponse:
+        self._require_access(request, "read")
+        return await self._jobs.streams.handle(request)
+
+    async def _metrics(self, request: web.Request) -> web.Response:
+        self._require_access(request, "read")
+        text = exposition(self._jobs.status())
+        return web.Response(
+            body=text.encode(), headers={"Content-Type": "text/plain; version=0.0.4"}
+        )
+
+    async def _watch(self, request: web.Request) -> web.StreamResponse:
+        self._require_access(request, "read")
+        return await self._site.watch(request, may_operate=self._has_access(request, "operate"))
+
+    async def _log(self, request: web.Request) -> web.Response:
+        wants_live_output = "now" in request.query
+        group = request.query.get("group", "")
+        self._require_access(request, "operate" if wants_live_output else "read")
+        with _errors_as_responses():
+            if wants_live_output:
+                return web.Response(text=await self._jobs.rendezvous.logs(_job_id(request), group))
+            # A group's last words are the stack traces of its last failure.
+            return web.Response(text=self._jobs.streams.last_words(_job_id(request), group))
+
+    async def _report(self, request: web.Request) -> web.Response:
+        self._require_access(request, "read")
+        job = _job_id(request)
+        summary = self._jobs.summary(job, rows_max=None)
+        if summary is None:
+            raise web.HTTPNotFound(
+                text=f"no job {job!r} here; jobs: {', '.join(self._jobs.names()) or 'none'}\n"
+            )
+        return web.Response(text=self._site.report(summary, self._jobs.streams.all_last_words(job)))
+
+    async def _admit_group(self, request: web.Request) -> web.Response:
+        """Answer /api/v1/admit, a request of release 0.1.0 that no longer has any effect."""
+        self._require_access(request, "operate")
+        return web.Response(text=f"nothing to do: {NO_CRASH_LOOPS}\n")
+
+    async def _operate(self, request: web.Request) -> web.Response:
+        self._require_access(request, "operate")
+        name = request.query.get("group", "") or request.query.get("node", "")
+        with _errors_as_responses():
+            answer = await self._jobs.operate(
+                request.match_info["request"],
+                _job_id(request),
+                name,
+                is_forced=request.query.get("force") == "1",
+            )
+        return web.Response(text=answer + "\n")
+
+    async def _alarms(self, request: web.Request) -> web.Response:
+        self._require_access(request, "operate")
+        try:
+            ask = msgspec.json.decode(request.query.get("ask", ""), type=Ask)
+        except msgspec.MsgspecError as error:
+            raise web.HTTPBadRequest(text=f"the parameter `ask` is invalid: {error}\n") from error
+        with _errors_as_responses():
+            answer = self._jobs.alarms(_job_id(request), ask)
+        return web.Response(body=msgspec.json.encode(answer), content_type="application/json")
+
+    def _require_access(self, request: web.Request, scope: str) -> None:
+        if not self._has_access(request, scope):
+            text = "the job token is missing or wrong: send it as Authorization: Bearer <token>\n"
+            raise web.HTTPUnauthorized(text=text, headers={"WWW-Authenticate": "Bearer"})
+
+    def _has_access(self, request: web.Request, scope: str) -> bool:
+        bearer = request.headers.get("Authorization", "").removeprefix("Bearer ")
+        if auth.is_authorized(self._token, bearer, scope):
+            return True
+        return scope == "read" and self._own_user_reads and is_of_this_user(request)
+
+
+def _job_id(request: web.Request) -> str:
+    return request.query.get("job", "default")
+
+
+@contextlib.contextmanager
+def _errors_as_responses() -> Iterator[None]:
+    """Turn the errors of an operator's request into HTTP responses that carry their text."""
+    try:
+        yield
+    except LookupError as error:
+        raise web.HTTPNotFound(text=f"{error}\n") from error
+    except NotDurable as error:
+        raise web.HTTPServiceUnavailable(text=f"{error}\n") from error

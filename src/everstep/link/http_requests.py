@@ -1,0 +1,142 @@
+"""Sends one HTTP request to a lighthouse, and turns a bad answer into an error with a remedy.
+
+A *target* (dial.py) has the job's token and the addresses of one or several lighthouses.
+`request_in_turn` tries these until one answers, and operate.py builds its requests on it. A caller
+that picks the address and reads the response itself, such as subscription.py, uses `connect` and
+`request`. All of these block.
+"""
+
+import http.client
+from urllib.parse import urlsplit
+
+from everstep.errors import ConfigError, LighthouseUnreachable
+from everstep.link import auth
+from everstep.link.dial import (
+    LinkTarget,
+    client_tls_context,
+    describe_error,
+    not_a_lighthouse_message,
+)
+
+# This is aiohttp's answer to a path that it does not know.
+NO_SUCH_ROUTE = "404: Not Found"
+# Under failover, an agent sets this header when it answers a request itself, because it has no
+# lighthouse to forward the request to (lighthouse/door.py).
+NOBODY_LEADS = "Everstep-Nobody-Leads"
+# With several lighthouses, the connect timeout after which the next one is tried.
+TRY_NEXT_AFTER_S = 1.5
+
+
+def connect(target: LinkTarget, url: str, timeout_s: float) -> http.client.HTTPConnection:
+    """Connect to `url`, which is one of the target's lighthouses.
+
+    `timeout_s` is the socket's timeout. Raises OSError if connecting fails, and ConfigError if the
+    target's `tls_ca` is unusable.
+    """
+    parts = urlsplit(url)
+    connection = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
+    if parts.scheme == "https":
+        host = parts.hostname or ""
+        connection = http.client.HTTPSConnection(
+            host, parts.port, timeout=timeout_s, context=client_tls_context(target)
+        )
+    connection.connect()
+    return connection
+
+
+def request(
+    connection: http.client.HTTPConnection, target: LinkTarget, method: str, path: str, scope: str
+) -> http.client.HTTPResponse:
+    """Send one request with the key for `scope` (see `auth.http_key`), and return the response.
+
+    Raises OSError or HTTPException, and LighthouseRefused for a wrong token.
+    """
+    token = target.credentials.token
+    headers = {}
+    if token is not None:
+        headers["Authorization"] = f"Bearer {auth.http_key(token, scope)}"
+    connection.request(method, path, headers=headers)
+    response = connection.getresponse()
+    if response.status == http.client.UNAUTHORIZED:
+        raise auth.bad_token_error(token)
+    return response
+
+
+def check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: str) -> None:
+    """Raise ConfigError if the response cannot have come from a lighthouse's API."""
+    is_web_page = response.headers.get_content_type() == "text/html"
+    # The API never answers with the type text/html: even /api/v1/report is text/plain. But a web
+    # page with a 5xx status proves nothing, since it may come from a proxy whose lighthouse is
+    # temporarily down.
+    is_ok_or_not_found = response.status in (http.client.OK, http.client.NOT_FOUND)
+    has_no_such_method = response.status in (
+        http.client.METHOD_NOT_ALLOWED,
+        http.client.NOT_IMPLEMENTED,
+    )
+    if (is_web_page and is_ok_or_not_found) or has_no_such_method:
+        raise ConfigError(not_a_lighthouse_message(url))
+
+
+def request_in_turn(
+    target: LinkTarget, method: str, path: str, scope: str, *, may_repeat: bool = True
+) -> str:
+    """Try the target's lighthouses in turn, and return the text of the first that answers.
+
+    If `may_repeat` is False, a request that was sent and got no answer goes to no further address.
+
+    Raises LighthouseUnreachable if none answers, or for status 503. Raises LighthouseRefused for a
+    wrong token, and ConfigError for any other error status.
+    """
+    # This says for each address that was tried why it has failed.
+    reasons = []
+    for url in target.urls:
+        may_have_arrived = False
+        try:
+            # Connecting gets a short timeout while other addresses are left to try. The request
+            # itself always gets the full timeout.
+            is_last = url == target.urls[-1]
+            connection = connect(
+                target, url, target.connect_timeout_s if is_last else TRY_NEXT_AFTER_S
+            )
+            connection.sock.settimeout(target.connect_timeout_s)
+            may_have_arrived = True
+            try:
+                response = request(connection, target, method, urlsplit(url).path + path, scope)
+                check_that_a_lighthouse_answers(response, url)
+                text = response.read().decode(errors="replace").strip()
+            finally:
+                connection.close()
+        except (OSError, http.client.HTTPException) as error:
+            if may_have_arrived and not may_repeat:
+                raise LighthouseUnreachable(
+                    f"no answer from {url} ({describe_error(error)}), so it is unknown whether the "
+                    f"request has arrived: check with `{target.command('status')}` before you "
+                    "repeat it, and leave that address out if it stays silent"
+                ) from error
+            reasons.append(describe_error(error))
+            continue
+        if response.getheader(NOBODY_LEADS) is None:
+            _check_status(response.status, text, url, path)
+            return text
+        # An agent has answered that it knows no lighthouse. Perhaps that agent is just cut off
+        # from the job's other nodes, so try the next address.
+        reasons.append(text)
+    raise LighthouseUnreachable(
+        f"no lighthouse at {target.url}: {'; '.join(dict.fromkeys(reasons))}"
+    )
+
+
+def _check_status(status: int, text: str, url: str, path: str) -> None:
+    """Raise LighthouseUnreachable for status 503, and ConfigError for any other but 200."""
+    if status == http.client.OK:
+        return
+    if status == http.client.SERVICE_UNAVAILABLE:
+        raise LighthouseUnreachable(text)
+    if text == NO_SUCH_ROUTE and urlsplit(url).path:
+        # The configured URL has a path after HOST:PORT, and that path may be wrong.
+        raise ConfigError(not_a_lighthouse_message(url))
+    if text == NO_SUCH_ROUTE and path.startswith("/api/v1/force-lead"):
+        raise ConfigError(f"the lighthouse at {url} has no failover, so it leads already")
+    if text == NO_SUCH_ROUTE:
+        raise ConfigError(f"the lighthouse at {url} does not know this request: upgrade it")
+    raise ConfigError(text or f"HTTP {status}")

@@ -1,0 +1,68 @@
+"""What a node says to people when it gets no place: a warning if it waits, an error if refused.
+
+The rendezvous clients of a node (node.py, seat.py) use these texts. A *round* is one agreement of
+the nodes on their ranks. A *spare* is a node for which there is no place until another fails.
+"""
+
+import functools
+import logging
+
+from everstep.core.rendezvous.node_messages import NodeRefusal, NodeRefused, NodeSpec
+from everstep.errors import ConfigError, NodeExcluded, NodeNeededElsewhere, RendezvousTimedOut
+from everstep.link.dial import LinkTarget
+
+# A newly started lighthouse keeps places free until the job's previous nodes have had time to
+# reconnect. A waiting node cannot tell whether that is why it waits, or whether it is a spare. So
+# its warnings begin with these words.
+WAITING_PREFIX = "waiting: this takes a few seconds if the lighthouse has just started or moved"
+
+log = logging.getLogger("everstep.rendezvous")
+
+
+def warn_who_is_missing(spec: NodeSpec) -> None:
+    """Log why a node with these settings may still be waiting for a round."""
+    # With `any_group`, the lighthouse may send this node to any group that lacks a node.
+    if spec.any_group and spec.max_nodes == 1:
+        _warn_spare_once()
+    elif spec.any_group:
+        log.warning(
+            "%s. If it takes longer, nodes are missing (a replica group needs %d nodes), "
+            "or all groups are complete and this one is a spare",
+            WAITING_PREFIX,
+            spec.min_nodes,
+        )
+    elif spec.min_nodes > 1:
+        log.warning(
+            "waiting for other nodes: this job needs %d; "
+            "start it on each, with the same --rdzv-id and address",
+            spec.min_nodes,
+        )
+    elif spec.max_nodes == 1:
+        log.warning(
+            "%s. If it takes longer, another node already runs these workers, and this one is "
+            "its spare; a replica group of its own needs another --replica-group-id",
+            WAITING_PREFIX,
+        )
+
+
+# Each replica group of a node has its own client. The cache limits them to one warning in total.
+@functools.cache
+def _warn_spare_once() -> None:
+    log.warning(
+        "%s. If it takes longer, this node is a spare, and replaces the first node that fails",
+        WAITING_PREFIX,
+    )
+
+
+def refusal_error(refusal: NodeRefused, target: LinkTarget, machine_name: str) -> Exception:
+    """Return the error to raise on the machine `machine_name`, which the lighthouse has refused."""
+    match refusal.code:
+        case NodeRefusal.EXCLUDED:
+            admit = target.command("nodes", "admit", machine_name)
+            return NodeExcluded(f"{refusal.detail}. Repair it, then `{admit}`")
+        case NodeRefusal.NEEDED_ELSEWHERE:
+            return NodeNeededElsewhere(refusal.needed_in)
+        case NodeRefusal.TIMEOUT:
+            return RendezvousTimedOut(refusal.detail)
+        case NodeRefusal.NODE_ID_TAKEN | NodeRefusal.BAD_CONFIG:
+            return ConfigError(refusal.detail)

@@ -1,0 +1,73 @@
+"""When and where a client tries again to open its *link*, the connection to the lighthouse.
+
+`LinkClient` (client.py) pauses between its attempts, and the pauses grow. It waits for its first
+link only for the target's connect timeout. Once it has had a link, it tries without a time limit.
+"""
+
+import dataclasses
+import random
+import time
+
+from everstep.link.dial import LinkTarget
+from everstep.link.outage_log import WARN_AFTER_S
+
+# The pause between connection attempts begins at RETRY_FIRST_S and doubles up to RETRY_MAX_S.
+RETRY_FIRST_S = 0.02
+RETRY_MAX_S = 2.0
+# This replaces RETRY_MAX_S if the client knows several addresses. A lighthouse that takes over
+# from another may have to handle a failure at once, so its clients must find it quickly.
+RETRY_MAX_OF_SEVERAL_S = 0.25
+# After a link that has lived this long, the pauses begin at RETRY_FIRST_S again.
+STABLE_LINK_S = 1.0
+# Under failover the client also tries the job's other nodes, up to this many addresses in all.
+URLS_MAX = 16
+
+
+class FirstLinkWait:
+    """The two deadlines of the wait for the first link: one to warn, and one to give up."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self.give_up_at = time.monotonic() + timeout_s
+        # The deadline that comes next. Attempts and pauses are cut short at it.
+        self.next_deadline = min(self.give_up_at, time.monotonic() + WARN_AFTER_S)
+
+    def restart(self) -> None:
+        """Wait for the whole timeout again, from now on and without a warning."""
+        self.give_up_at = self.next_deadline = time.monotonic() + self._timeout_s
+
+    def take_due_warning(self, now: float) -> bool:
+        """Return True, once, when it is time to warn. Call this only before `give_up_at`."""
+        if now < self.next_deadline:
+            return False
+        self.next_deadline = self.give_up_at
+        return True
+
+
+class Backoff:
+    """The length of the pauses between attempts."""
+
+    def __init__(self) -> None:
+        self._backoff_s = RETRY_FIRST_S
+
+    def reset(self) -> None:
+        self._backoff_s = RETRY_FIRST_S
+
+    def next_pause_s(self, target: LinkTarget) -> float:
+        """Return how long to pause now, and make the following pause longer."""
+        pause_s = self._backoff_s * random.uniform(0.5, 1.0)
+        longest_s = RETRY_MAX_OF_SEVERAL_S if len(target.urls) > 1 else RETRY_MAX_S
+        self._backoff_s = min(self._backoff_s * 2, longest_s)
+        return pause_s
+
+
+def with_doors(target: LinkTarget, doors: tuple[str, ...]) -> LinkTarget:
+    """Return `target` with `doors` put in front of its addresses.
+
+    Under failover, a *door* is the HOST:PORT of a node's agent, which forwards to the lighthouse.
+    """
+    if not doors:
+        return target
+    door_urls = [f"http://{door}" for door in doors]
+    urls = list(dict.fromkeys([*door_urls, *target.urls]))
+    return dataclasses.replace(target, url=",".join(urls[:URLS_MAX]))
