@@ -5,7 +5,8 @@ import pytest
 from everstep.commands import lighthouse_options
 from everstep.errors import ConfigError
 from everstep.lighthouse.etcd_client import Etcd
-from everstep.settings.config import LighthouseSettings, lighthouse_url, manager_settings
+from everstep.settings.config import LighthouseSettings, manager_settings
+from everstep.settings.hosts import lighthouse_url
 from tests.launcher.typed import TOKEN, settings
 
 # The resolver would make another host of each, or look up a word that is no host's name.

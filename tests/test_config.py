@@ -9,16 +9,13 @@ import pytest
 
 from everstep.errors import ConfigError
 from everstep.settings.config import (
-    LIGHTHOUSE_PORT,
-    NCCL_DEFAULTS,
-    NCCL_VARIABLES,
     LighthouseSettings,
     ManagerSettings,
-    is_ipv6,
     job_token,
-    lighthouse_url,
     manager_settings,
 )
+from everstep.settings.hosts import LIGHTHOUSE_PORT, is_ipv6, lighthouse_url
+from everstep.settings.nccl_variables import NCCL_DEFAULTS, NCCL_VARIABLES
 
 ENV = {
     "EVERSTEP_LIGHTHOUSE": "lh.example:1234",

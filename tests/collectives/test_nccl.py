@@ -19,14 +19,14 @@ from everstep.collectives.rebuilt import RebuiltProcessGroup
 from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
-from everstep.settings import config
+from everstep.settings import nccl_variables
 from everstep.settings.torch_version import warn_of_untried_nccl
 from tests.support.local_group import LocalProcessGroup
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 20.0
-QUIET = config.NCCL_VARIABLES
+QUIET = nccl_variables.NCCL_VARIABLES
 BENCH = Path(__file__).parents[2] / "bench"
 HAS_NCCL = torch.cuda.is_available() and torch.distributed.is_nccl_available()
 
@@ -53,10 +53,10 @@ def test_debugging_aids_that_end_the_process_with_a_peer_are_refused() -> None:
 
 def test_a_workers_first_group_has_no_monitor_and_the_users_flight_recorder() -> None:
     users = {"TORCH_NCCL_TRACE_BUFFER_SIZE": "50", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
-    environment = config.with_nccl_variables(users | {"TORCH_NCCL_ENABLE_MONITORING": "1"})
+    environment = nccl_variables.with_nccl_variables(users | {"TORCH_NCCL_ENABLE_MONITORING": "1"})
     assert environment.items() >= {**users, "TORCH_NCCL_ENABLE_MONITORING": "0"}.items()
     assert "TORCH_FR_BUFFER_SIZE" not in environment
-    assert config.with_nccl_variables({})["TORCH_FR_BUFFER_SIZE"] == "0"
+    assert nccl_variables.with_nccl_variables({})["TORCH_FR_BUFFER_SIZE"] == "0"
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,9 @@ from everstep.core.types import Member, MemberId, Quorum, QuorumId, in_rank_orde
 from everstep.errors import ConfigError
 from everstep.lighthouse.journal import Journal, StateDir
 from everstep.lighthouse.journal_formats import encode_file
-from everstep.settings.config import job_token, lighthouse_url, manager_settings, read_token_file
+from everstep.settings.config import job_token, manager_settings
+from everstep.settings.hosts import lighthouse_url
+from everstep.settings.tokens import read_token_file
 from tests.fuzz.damage import packed, spoiled
 from tests.fuzz.rounds import Fuzz, rounds
 

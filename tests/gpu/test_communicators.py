@@ -14,7 +14,7 @@ from everstep.core.types import QuorumId, host_and_port
 from everstep.engine.buckets import BUCKET_BYTES
 from everstep.engine.module_buffers import Broadcast, ModuleBuffers, buffers_of
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
-from everstep.settings.config import NCCL_VARIABLES
+from everstep.settings.nccl_variables import NCCL_VARIABLES
 from everstep.settings.torch_version import release_of
 from tests import fakegpu
 from tests.gpu import EMULATED

@@ -16,7 +16,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from everstep.integrations.lightning import EverstepStrategy, import_lightning
+from everstep.integrations.lightning import EverstepStrategy
+from everstep.integrations.lightning_package import import_lightning
 
 pl = import_lightning()
 

@@ -27,10 +27,15 @@ class RecordingSampler(DistributedSampler):
     def step_decided(self, decision: StepResult) -> None:
         if not decision.committed:
             return super().step_decided(decision)
-        numbers = self._blocks_of(decision.contributions)
-        positions = [p for number in numbers for p in self._stream.block(number, self._batch_size)]
+        progress = self._progress
+        numbers = progress.blocks_of(decision.contributions, self._blocks.share)
+        positions = [
+            p for number in numbers for p in progress.stream.block(number, progress.batch_size)
+        ]
         with (self.folder / f"{os.environ['REPLICA_GROUP_ID']}-{os.getpid()}").open("a") as file:
-            file.write(json.dumps([decision.step, [(p, self._index(p)) for p in positions]]) + "\n")
+            file.write(
+                json.dumps([decision.step, [(p, self._order.index(p)) for p in positions]]) + "\n"
+            )
         if max(positions) >= self.dies_at:
             os.kill(os.getpid(), signal.SIGKILL)
         return super().step_decided(decision)

@@ -23,7 +23,7 @@ from pathlib import Path
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import ask
-from everstep.settings.config import lighthouse_url
+from everstep.settings.hosts import lighthouse_url
 from tests.support.processes import Spawner
 from tests.train.job import Running, assert_same_bits
 from tests.train.outage import OutageJob

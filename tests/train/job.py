@@ -17,7 +17,8 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
-from everstep.settings.config import LighthouseSettings, lighthouse_url
+from everstep.settings.config import LighthouseSettings
+from everstep.settings.hosts import lighthouse_url
 from tests.checkers.history import Failure, History, violations
 from tests.kit.forks import Forked
 from tests.train.namespaces import Hosts, inside

@@ -46,7 +46,7 @@ class RecordingSampler(es.DistributedSampler):
 
     def positions(self) -> list[int]:
         """In the endless line of epochs, of what the step under way holds so far."""
-        return [position for block in self._used for position in block]
+        return [position for block in self._blocks.used for position in block]
 
     def contribution(self) -> Contribution:
         contribution = super().contribution()
@@ -66,7 +66,7 @@ class RecordingSampler(es.DistributedSampler):
             }
             draw |= {
                 "positions": positions,
-                "ids": [self._index(position) for position in positions],
+                "ids": [self._order.index(position) for position in positions],
             }
             self._report(draw | {"columns": list(contribution.columns)})
         return contribution

@@ -21,7 +21,7 @@ from everstep.launcher.machine import torch_accelerator
 from everstep.launcher.node_health import Finding, Subject, clock, disk, gpus, shared_memory
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import lighthouse_status
-from everstep.settings.config import LIGHTHOUSE_PORT
+from everstep.settings.hosts import LIGHTHOUSE_PORT
 
 # If the limit of open files is below FILES_MIN, a warning recommends FILES_RECOMMENDED.
 FILES_MIN = 4096

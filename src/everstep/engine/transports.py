@@ -40,7 +40,7 @@ from everstep.recovery import (
 )
 from everstep.recovery.manifest import DIGEST_BYTES
 from everstep.recovery.snapshot import digest_of
-from everstep.settings.config import is_loopback
+from everstep.settings.hosts import is_loopback
 
 # The ranks of joiner and donor in their own process group.
 JOINER = 0

@@ -26,7 +26,8 @@ from everstep.core.restarts.calls import Calls, FromRank, Over, Send, Terms, ToR
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.peer_auth import Badge, Call, Gate, complete, set_tcp_options
-from everstep.settings.config import GroupSettings, is_loopback, job_token
+from everstep.settings.config import GroupSettings, job_token
+from everstep.settings.hosts import is_loopback
 from everstep.settings.worker_environment import master_address
 
 # Both ends name this in the handshake (net/peer_auth.py).

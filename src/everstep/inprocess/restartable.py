@@ -55,7 +55,8 @@ from everstep.inprocess.interrupt import Interrupted, Interrupter
 from everstep.inprocess.meeting import Meeting, listen, meet
 from everstep.monitor.beats import here
 from everstep.monitor.error_file import is_failure
-from everstep.settings.config import check_count, check_duration, own_group
+from everstep.settings.checks import check_count, check_duration
+from everstep.settings.config import own_group
 from everstep.settings.worker_environment import restored_rank, set_rank
 
 _log = logging.getLogger("everstep.restartable")

@@ -9,9 +9,12 @@ group takes over.
 
 The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
 *main* process, which alone writes checkpoints and logs. If that group dies, the next takes over.
+
+This file replaces the Trainer's methods. huggingface_progress.py has the state that joiners and
+checkpoints get, and huggingface_loggers.py opens the loggers in a new main process.
 """
 
-import json
+import functools
 import math
 import sys
 import time
@@ -25,6 +28,14 @@ from everstep.core.commands import everstep_command
 from everstep.engine.live_state import Checkpoints
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
+from everstep.integrations.huggingface_loggers import log_job_metrics, open_loggers
+from everstep.integrations.huggingface_progress import (
+    POSITION_KEY,
+    load_progress,
+    newest_checkpoint,
+    progress_of,
+    read_step_and_position,
+)
 from everstep.integrations.trainer import (
     ReplicaGroupLoader,
     announced_workers,
@@ -32,15 +43,7 @@ from everstep.integrations.trainer import (
     override_methods,
     write_on_main,
 )
-from everstep.train.checkpoints.storage import RETRY_S, Storage
 from everstep.train.manager import Manager, engine_of
-
-# The Trainer writes this file last, so a checkpoint that has it is complete.
-STATE_FILE = "trainer_state.json"
-# In that file, the position in the data has this key among the "stateful_callbacks".
-POSITION_KEY = "everstep"
-# A joiner does not take these fields of the TrainerState over from another group.
-LOCAL_STATE_FIELDS = ("is_local_process_zero", "is_world_process_zero")
 
 
 def prepare(trainer: Any, **manager: Any) -> None:
@@ -118,7 +121,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self.on_log,
         )
         engine_of(manager).set_checkpoints(self)
-        manager.register_state_dict_fn("trainer", self._load_state, self._state)
+        manager.register_state_dict_fn(
+            "trainer",
+            functools.partial(load_progress, trainer),
+            functools.partial(progress_of, trainer),
+        )
 
     # ---- replacements of the trainer's methods
 
@@ -135,18 +142,12 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         if self._loader is not None:
             raise ConfigError("train() was called before: make another Trainer, and prepare it")
         if resume_from_checkpoint is True:
-            resume_from_checkpoint = _newest_checkpoint(self._trainer.args.output_dir)
+            resume_from_checkpoint = newest_checkpoint(self._trainer.args.output_dir)
         if resume_from_checkpoint:
-            state = json.loads(Path(resume_from_checkpoint, STATE_FILE).read_text())
-            # A checkpoint that was written without Everstep gives only the epoch as its position.
-            self._resume_position = state["stateful_callbacks"].get(
-                POSITION_KEY, {"epoch": state["epoch"]}
-            )
+            step, self._resume_position = read_step_and_position(resume_from_checkpoint)
             # `batches_committed` is the number of groups in a step, summed over all steps. The
             # checkpoint lacks it, so assume that each step had one group.
-            self.manager.load_state_dict(
-                {"step": state["global_step"], "batches_committed": state["global_step"]}
-            )
+            self.manager.load_state_dict({"step": step, "batches_committed": step})
         with self.manager:
             result = original(resume_from_checkpoint or None, **kwargs)
             self._is_done = True
@@ -334,10 +335,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         if "loss" in logs:
             job_metrics = self.manager.metrics(loss=logs["loss"])
             del job_metrics["loss"]
-            for callback in self._trainer.callback_handler.callbacks:
-                # The job's metrics go to W&B, TensorBoard and the like, but not to the terminal.
-                if type(callback).__module__.startswith("transformers.integrations"):
-                    callback.on_log(args, state, control, logs=dict(job_metrics))
+            log_job_metrics(self._trainer, job_metrics, event_arguments=(args, state, control))
         return control
 
     def _max_steps(self) -> int:
@@ -359,58 +357,14 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         samples_left = self._loader.samples_left(args.num_train_epochs)
         return self.manager.current_step() + math.ceil(samples_left / samples_per_step)
 
-    def _open_loggers(self) -> None:
-        """Open the progress bar, TensorBoard and W&B in a group that has become the first.
-
-        The trainer's own callbacks open them only in `on_train_begin`, and only in the main
-        process. So that event is sent to them again.
-        """
-        self._has_opened_loggers = True
-        trainer = self._trainer
-        event_arguments = trainer.args, trainer.state, trainer.control
-        for callback in trainer.callback_handler.callbacks:
-            if type(callback).on_train_begin.__module__.startswith("transformers."):
-                # Callbacks such as W&B's run their setup only once. That run opened nothing, since
-                # this was not the main process then. So have them run it again.
-                if hasattr(callback, "_initialized"):
-                    callback._initialized = False
-                callback.on_train_begin(
-                    *event_arguments, model=trainer.model, processing_class=trainer.processing_class
-                )
-
     def _set_trainer_main(self, is_main: bool) -> None:
         """Tell accelerate, the trainer and its callbacks whether this is the main process."""
         self.set_main(is_main)
         self._trainer.state.is_world_process_zero = is_main
         self._trainer.state.is_local_process_zero = is_main
         if is_main and not self._has_opened_loggers:
-            self._open_loggers()
-
-    # ---- what a joiner takes over, besides the model, the optimizer and the sampler
-
-    def _state(self) -> Mapping[str, object]:
-        trainer = self._trainer
-        state = {
-            name: value
-            for name, value in vars(trainer.state).items()
-            if name not in LOCAL_STATE_FIELDS
-        }
-        callbacks = [callback.state()["attributes"] for callback in self._stateful_callbacks()]
-        return {"state": json.dumps(state), "callbacks": json.dumps(callbacks)}
-
-    def _load_state(self, state: dict[str, Any]) -> None:
-        for name, value in json.loads(state["state"]).items():
-            setattr(self._trainer.state, name, value)
-        for callback, attributes in zip(
-            self._stateful_callbacks(), json.loads(state["callbacks"]), strict=True
-        ):
-            for name, value in attributes.items():
-                setattr(callback, name, value)
-
-    def _stateful_callbacks(self) -> list[Any]:
-        """Return the callbacks whose state all groups must share, such as early stopping."""
-        callbacks = self._trainer.callback_handler.callbacks
-        return [callback for callback in callbacks if hasattr(callback, "from_state")]
+            self._has_opened_loggers = True
+            open_loggers(self._trainer)
 
     # ---- the methods of Checkpoints, which the engine calls
 
@@ -438,17 +392,3 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             state()
             hyperparameter_trial = None
             self._original_save_checkpoint(self._trainer.model, hyperparameter_trial)
-
-
-def _newest_checkpoint(folder: str) -> str | None:
-    """Return the path of the newest complete checkpoint, or None if there is none.
-
-    This does not use `glob`, which would treat an unreadable folder as empty.
-    """
-    storage = Storage(Path(folder), retry_s=RETRY_S)
-    storage.open()
-    numbers = (name.removeprefix("checkpoint-") for name in storage.list())
-    for number in sorted(filter(str.isdecimal, numbers), key=int, reverse=True):
-        if STATE_FILE in storage.list(f"checkpoint-{number}"):
-            return str(Path(folder, f"checkpoint-{number}"))
-    return None

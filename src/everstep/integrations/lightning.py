@@ -9,17 +9,16 @@ run that resumes from a checkpoint in the middle of an epoch.
 The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
 *main* process, which alone writes checkpoints and logs. Lightning sees it as global rank 0. If that
 group dies, the next takes over.
+
+This file has the strategy. lightning_progress.py sets the Trainer's counters for it, and
+lightning_loggers.py continues the logs in a new main process. The callback is independent of the
+strategy, and is in lightning_callback.py.
 """
 
 import contextlib
-import csv
 import functools
-import importlib
-import importlib.util
-import math
 import os
 import signal
-import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -28,45 +27,31 @@ import torch
 from everstep.core.commands import everstep_command
 from everstep.engine.live_state import Checkpoints
 from everstep.errors import ConfigError
+from everstep.integrations.lightning_callback import FaultToleranceCallback
+from everstep.integrations.lightning_loggers import continue_logs
+from everstep.integrations.lightning_package import import_lightning
+from everstep.integrations.lightning_progress import (
+    correct_step_count,
+    is_mid_accumulation,
+    load_progress,
+    progress_of,
+    update_epoch_length,
+)
 from everstep.integrations.trainer import (
     ReplicaGroupLoader,
     is_position,
     make_manager,
     write_on_main,
 )
-from everstep.monitor.client import RankMonitorClient
 from everstep.settings.worker_environment import Grouping, grouping, local_rank
 from everstep.train.ddp import DistributedDataParallel, reducer_of
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 
-# FaultToleranceCallback opens sections with these names.
-SETUP = "setup"
-STEP = "step"
-VALIDATION = "validation"
-CHECKPOINT = "checkpoint"
+__all__ = ["EverstepStrategy", "FaultToleranceCallback"]
 
-
-def import_lightning(name: str = "") -> Any:
-    """Import Lightning's module `name`. Lightning comes as two packages with different names.
-
-    The package that the script has imported wins. Otherwise any that is installed will do.
-    """
-    packages = {"lightning": "lightning.pytorch", "pytorch_lightning": "pytorch_lightning"}
-    imported_first = sorted(packages, key=lambda package: package not in sys.modules)
-    for package in imported_first:
-        if importlib.util.find_spec(package) is not None:
-            return importlib.import_module(f"{packages[package]}.{name}".rstrip("."))
-    raise ConfigError(
-        "everstep.integrations.lightning needs Lightning: "
-        "pip install lightning, or pytorch-lightning"
-    )
-
-
-# Which package these base classes come from is known only at run time, so mypy cannot check them.
+# Which package this base class comes from is known only at run time, so mypy cannot check it.
 _SingleDeviceStrategy: Any = import_lightning("strategies").SingleDeviceStrategy
-_ExperimentWriter: Any = import_lightning("loggers.csv_logs").ExperimentWriter
-_Callback: Any = import_lightning("callbacks").Callback
 
 
 class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc]  # untyped base
@@ -130,12 +115,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self.global_rank = 0 if is_main else 1
         import_lightning("utilities").rank_zero_only.rank = self.global_rank
         if has_changed and is_main:
-            for logger in self._trainer.loggers:
-                is_csv = isinstance(logger, import_lightning("loggers").CSVLogger)
-                # Lightning's own writer would begin by deleting the former main process's file.
-                if is_csv and logger._experiment is None:
-                    logger._experiment = _SharedCsv(logger.log_dir)
-            import_lightning("loggers.utilities")._log_hyperparams(self._trainer)
+            continue_logs(self._trainer)
 
     # ---- the beginning
 
@@ -171,7 +151,11 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
                 self._manager.load_state_dict({"step": step, "batches_committed": step})
             # The engine will call `open`, `step_committed` and `end`, as it does on a Checkpointer.
             engine_of(self._manager).set_checkpoints(self)
-            self._manager.register_state_dict_fn("trainer", self._load_progress, self._progress)
+            self._manager.register_state_dict_fn(
+                "trainer",
+                functools.partial(load_progress, trainer),
+                functools.partial(progress_of, trainer),
+            )
             self._manager.start()
             self._sigterm_handler = signal.getsignal(signal.SIGTERM)
         super().setup(trainer)
@@ -230,7 +214,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             # Lightning has installed its own handler since `setup`. That one would end each group
             # after a different step, so put the Manager's back.
             signal.signal(signal.SIGTERM, self._sigterm_handler)
-        # This joins the job. If other groups train already, it also calls `_load_progress`.
+        # This joins the job. If other groups train already, it also calls `load_progress`.
         self._manager.start_step()
         self._has_joined = True
         self._set_main(bool(self._manager.is_main))
@@ -242,7 +226,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     # ---- steps
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:  # noqa: ARG002
-        self._update_epoch_length()
+        assert self._loader is not None
+        update_epoch_length(self._trainer, self._loader)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Run the module's step, and report its loss to the lighthouse when the Trainer logs."""
@@ -287,49 +272,15 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         result = super().optimizer_step(*args, **kwargs)
         # If a GradScaler has skipped `optimizer.step()`, nobody has voted. Abort that step now.
         engine_of(self._manager).skip_open_step()
-        step = self._manager.current_step()
-        loop = self._trainer.fit_loop.epoch_loop
-        if self.lightning_module.automatic_optimization:
-            step_counter = loop.automatic_optimization.optim_progress.optimizer.step
-            # `_batches_that_stepped` numbers the loggers' entries. The Trainer adds one later.
-            loop._batches_that_stepped = step - 1
-        else:
-            step_counter = loop.manual_optimization.optim_step_progress
-        step_counter.total.ready = step
-        # `completed` is the Trainer's `global_step`. The Trainer adds one to it after this call.
-        step_counter.total.completed = step - 1
-        batches_in_epoch = loop.batch_progress.current.ready
-        is_mid_accumulation = batches_in_epoch % self._trainer.accumulate_grad_batches != 0
-        if is_mid_accumulation:
+        correct_step_count(self._trainer, self._manager.current_step())
+        if is_mid_accumulation(self._trainer):
             # Lightning steps in the middle of an accumulation only at the end of an epoch. But if a
             # group has died in this step, the epoch goes on with that group's samples. Lightning
             # then adds the next batch's gradients to the old ones, so clear the old ones here.
             self.lightning_module.zero_grad()
-        self._update_epoch_length()
-        return result
-
-    def _update_epoch_length(self) -> None:
-        """Tell the Trainer's loop how many batches are left, and whether this one is the last.
-
-        An epoch ends when its samples are used up. How many batches that takes depends on which
-        groups are there.
-        """
         assert self._loader is not None
-        trainer = self._trainer
-        loop = self._trainer.fit_loop
-        progress = loop.epoch_loop.batch_progress
-        # `progress.current.ready` counts the batches of this epoch so far, including this one.
-        if _is_whole_epoch(trainer.limit_train_batches):
-            loop.max_batches = progress.current.ready + self._loader.batches_left
-            if _is_whole_epoch(trainer.val_check_interval):
-                # With this value, Lightning validates after the last batch of the epoch.
-                trainer.val_check_batch = math.inf
-        progress.is_last_batch = (
-            self._loader.is_at_end or progress.current.ready >= loop.max_batches
-        )
-        # The fetcher must not stop at `len(loader)`, which is right only if all groups are present.
-        loop._data_fetcher.length = None
-        loop._data_fetcher.done = False
+        update_epoch_length(self._trainer, self._loader)
+        return result
 
     # ---- what all groups must do alike
 
@@ -348,7 +299,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         """Return the first group's value for a bool, and this group's own for anything else.
 
         The other values that Lightning broadcasts are paths, such as the checkpoint folder. A
-        joiner gets those from `_progress` instead.
+        joiner gets those from `progress_of` instead.
         """
         if isinstance(obj, bool):
             return self.reduce_boolean_decision(obj)
@@ -364,37 +315,6 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         write_on_main(manager, self._set_main, lambda: write(checkpoint, *args, **kwargs))
         # This call notes the time of the checkpoint, so that the lighthouse can show its age.
         manager.state_dict()
-
-    # ---- what a joiner takes over, besides the model, the optimizers and the sampler
-
-    def _progress(self) -> Mapping[str, object]:
-        return {
-            "loops": self._trainer.fit_loop.state_dict(),
-            "callbacks": [callback.state_dict() for callback in self._trainer.callbacks],
-            "folders": [getattr(callback, "dirpath", None) for callback in self._trainer.callbacks],
-            "versions": [logger.version for logger in self._trainer.loggers],
-            "precision": self.precision_plugin.state_dict(),
-        }
-
-    def _load_progress(self, state: dict[str, Any]) -> None:
-        trainer = self._trainer
-        # Loading the loops' state makes Lightning act as after a resume. That is wrong at the start
-        # of a job, where the groups take over the first group's state before any batch.
-        has_begun_training = any(state["loops"]["epoch_loop.batch_progress"]["total"].values())
-        if has_begun_training:
-            trainer.fit_loop.load_state_dict(state["loops"])
-        # A logger's version names its run, as in `version_0`. All groups must log to the same one.
-        for logger, version in zip(trainer.loggers, state["versions"], strict=True):
-            if hasattr(logger, "_version"):
-                logger._version = version
-        for callback, folder, callback_state in zip(
-            trainer.callbacks, state["folders"], state["callbacks"], strict=True
-        ):
-            if folder is not None:
-                callback.dirpath = folder
-            if callback_state:
-                callback.load_state_dict(callback_state)
-        self.precision_plugin.load_state_dict(state["precision"])
 
     # ---- the methods of Checkpoints, which the engine calls
 
@@ -438,121 +358,3 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         if manager is not None:
             manager.__exit__(None, self._error, None)
         super().teardown()
-
-
-def _is_whole_epoch(setting: Any) -> bool:
-    """Return whether a Trainer's setting means the whole epoch. 1.0 does, but 1 means one batch."""
-    return isinstance(setting, float) and setting == 1.0
-
-
-class _SharedCsv(_ExperimentWriter):  # type: ignore[misc]  # untyped base
-    """Writes the file of a CSVLogger, and keeps the lines that other groups wrote earlier."""
-
-    def _check_log_dir_exists(self) -> None:
-        """Do nothing. Lightning's method would delete what other groups have written."""
-
-    def save(self) -> None:
-        """Append the new lines, under the columns that the file already has."""
-        if self._fs.isfile(self.metrics_file_path):
-            with self._fs.open(self.metrics_file_path, "r", newline="") as file:
-                self.metrics_keys = next(csv.reader(file), [])
-        super().save()
-
-
-class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
-    """Finds hangs in `fit`. Write `Trainer(callbacks=[FaultToleranceCallback()])`.
-
-    It divides `fit` into *sections*, and the agent learns how long each may take: `setup` until the
-    first batch, `step` around each batch, `validation` around each validation, and `checkpoint`
-    around each save. With `calculate_timeouts`, checkpoints keep what was learned.
-
-    It can replace the callbacks of NVIDIA's resiliency extension, whose other arguments it accepts
-    and ignores. Unlike them, it writes no file to mark that `fit` has ended: exit codes tell a
-    launcher whether to start the job again.
-    """
-
-    def __init__(
-        self, calculate_timeouts: bool = True, *, client: RankMonitorClient | None = None, **_: Any
-    ) -> None:
-        self._calculates_timeouts = calculate_timeouts
-        self._client = RankMonitorClient() if client is None else client
-        self._open_sections: list[str] = []
-        self._original_save_checkpoint: Any = None
-
-    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:  # noqa: ARG002
-        if stage != "fit":
-            return
-        self._client.init_workload_monitoring()
-        self._start_section(SETUP)
-        # Lightning has a hook before a checkpoint is written, but none after. So wrap the method.
-        self._original_save_checkpoint = trainer.save_checkpoint
-        trainer.save_checkpoint = functools.partial(
-            self._save_in_section, self._original_save_checkpoint
-        )
-
-    def on_train_batch_start(self, *_: Any, **__: Any) -> None:
-        self._end_section(SETUP)
-        self._start_section(STEP)
-
-    def on_train_batch_end(self, *_: Any, **__: Any) -> None:
-        self._end_section(STEP)
-        self._send_heartbeat()
-
-    def on_validation_start(self, *_: Any, **__: Any) -> None:
-        self._start_section(VALIDATION)
-
-    def on_validation_batch_end(self, *_: Any, **__: Any) -> None:
-        self._send_heartbeat()
-
-    def on_validation_end(self, *_: Any, **__: Any) -> None:
-        self._end_section(VALIDATION)
-
-    def on_exception(
-        self,
-        trainer: Any,
-        pl_module: Any,  # noqa: ARG002
-        exception: BaseException,  # noqa: ARG002
-    ) -> None:
-        self._finish(trainer)
-
-    def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:  # noqa: ARG002
-        if stage == "fit":
-            self._finish(trainer)
-
-    def state_dict(self) -> dict[str, Any]:
-        return self._client.state_dict() if self._calculates_timeouts else {}
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        if self._calculates_timeouts and state_dict:
-            self._client.load_state_dict(state_dict)
-
-    # ---- sections, which exist only within `fit`
-
-    def _save_in_section(self, save: Any, *args: Any, **kwargs: Any) -> Any:
-        self._start_section(CHECKPOINT)
-        try:
-            return save(*args, **kwargs)
-        finally:
-            self._end_section(CHECKPOINT)
-
-    def _start_section(self, name: str) -> None:
-        if self._client.is_initialized and name not in self._open_sections:
-            self._open_sections.append(name)
-            self._client.start_section(name)
-
-    def _end_section(self, name: str) -> None:
-        if name in self._open_sections:
-            self._open_sections.remove(name)
-            self._client.end_section(name)
-
-    def _send_heartbeat(self) -> None:
-        if self._client.is_initialized:
-            self._client.send_heartbeat()
-
-    def _finish(self, trainer: Any) -> None:
-        """Stop watching. This may be called twice, since `teardown` follows an exception."""
-        if self._original_save_checkpoint is not None:
-            trainer.save_checkpoint = self._original_save_checkpoint
-            self._original_save_checkpoint = None
-        self._open_sections.clear()
-        self._client.shutdown_workload_monitoring()

@@ -51,7 +51,9 @@ from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.settings import addresses, spelling
-from everstep.settings.config import check_job_id, is_loopback, job_token, lighthouse_url, path_of
+from everstep.settings.checks import check_job_id
+from everstep.settings.config import job_token, path_of
+from everstep.settings.hosts import is_loopback, lighthouse_url
 from everstep.settings.rendezvous_conf import rendezvous_conf, scheduled
 from everstep.settings.torch_version import check_torch
 from everstep.settings.worker_environment import copy_of_environment

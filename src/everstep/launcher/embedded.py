@@ -25,7 +25,8 @@ from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.local_lighthouses import LocalLighthouse
 from everstep.link.operate import job_report
-from everstep.settings.config import LighthouseSettings, is_loopback
+from everstep.settings.config import LighthouseSettings
+from everstep.settings.hosts import is_loopback
 
 # How long a finished agent waits for the other nodes to learn of the end and disconnect.
 DISCONNECT_TIMEOUT_S = 5.0

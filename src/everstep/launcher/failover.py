@@ -36,8 +36,8 @@ from everstep.lighthouse.failover import FailoverNode, Standing, new_agent_id
 from everstep.link import known_nodes, local_lighthouses
 from everstep.link.known_nodes import KnownNodes
 from everstep.link.outage_log import WARN_AFTER_S
-from everstep.settings.config import is_loopback
 from everstep.settings.host_lists import scheduled_hosts
+from everstep.settings.hosts import is_loopback
 
 # The agents at several endpoints must not each create a council. So the one at the first endpoint
 # may do so at once, the second after this delay, the third after twice the delay, and so on.

@@ -17,7 +17,7 @@ from everstep.errors import ConfigError
 from everstep.launcher.machine import PROBE_PORT, is_this_host
 from everstep.launcher.settings import JobSettings
 from everstep.lighthouse.listener import BACKLOG
-from everstep.settings.config import is_loopback
+from everstep.settings.hosts import is_loopback
 
 ANY_PORT = 0
 

@@ -33,7 +33,7 @@ from everstep.launcher.launched import launched
 from everstep.launcher.worker_variables import agent_hosts_store
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
-from everstep.settings.config import is_loopback
+from everstep.settings.hosts import is_loopback
 
 if TYPE_CHECKING:
     from everstep.launcher.agent import Agent

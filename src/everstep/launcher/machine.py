@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from everstep.settings.config import is_loopback
+from everstep.settings.hosts import is_loopback
 
 # The timeout of the subprocess that imports torch and asks it for the CPUs near each GPU.
 IMPORT_TIMEOUT_S = 600.0

@@ -21,7 +21,7 @@ from everstep.launcher.machine import Machine
 from everstep.launcher.option_kinds import AUTO
 from everstep.launcher.options import ParsedOptions
 from everstep.settings import addresses
-from everstep.settings.config import is_ipv6, is_loopback, lighthouse_url
+from everstep.settings.hosts import is_ipv6, is_loopback, lighthouse_url
 from everstep.settings.spelling import FLAG, unquoted
 
 # With the static backend the given port belongs to the workers' store, as under torchrun. The

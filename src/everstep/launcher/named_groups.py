@@ -16,7 +16,7 @@ from everstep.errors import ConfigError
 from everstep.launcher.meeting import Meeting
 from everstep.launcher.option_kinds import AUTO
 from everstep.launcher.options import ParsedOptions
-from everstep.settings.config import check_name
+from everstep.settings.checks import check_name
 from everstep.settings.rendezvous_conf import NodePlacement
 
 

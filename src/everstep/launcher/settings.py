@@ -38,7 +38,9 @@ from everstep.launcher.option_table import SCRIPT
 from everstep.launcher.options import ParsedOptions, read
 from everstep.monitor.reader import MonitorSettings
 from everstep.settings import receiver, spelling
-from everstep.settings.config import check_job_id, is_loopback, job_token, name_in
+from everstep.settings.checks import check_job_id
+from everstep.settings.config import job_token, name_in
+from everstep.settings.hosts import is_loopback
 from everstep.settings.rendezvous_conf import (
     NodePlacement,
     RendezvousConf,

@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from everstep.errors import ConfigError
-from everstep.settings.config import is_ipv6, is_loopback
+from everstep.settings.hosts import is_ipv6, is_loopback
 
 ANY_PORT = 0
 ALL_INTERFACES = ""

@@ -6,7 +6,7 @@ import signal
 from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.core.restarts.restart_events import StartWorkers
 from everstep.launcher.settings import JobSettings
-from everstep.settings.config import with_nccl_variables
+from everstep.settings.nccl_variables import with_nccl_variables
 from everstep.settings.worker_environment import Grouping
 
 # With `--max-restarts auto`, scripts read this as the number of restarts that are allowed.

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from aiohttp import web
 
 from everstep.lighthouse.listener import Connection
-from everstep.settings.config import is_loopback
+from everstep.settings.hosts import is_loopback
 
 # This is how /proc/net/tcp writes the state of an open connection.
 ESTABLISHED = "01"

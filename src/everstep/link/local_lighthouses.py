@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from everstep.errors import ConfigError
-from everstep.settings.config import is_loopback
+from everstep.settings.hosts import is_loopback
 
 CONNECT_TIMEOUT_S = 1.0
 REPORTS_MAX = 20

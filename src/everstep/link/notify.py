@@ -27,7 +27,7 @@ from everstep.core.commands import option_words
 from everstep.core.status import explanation
 from everstep.core.status.alarms import Alarm
 from everstep.link.dial import LinkTarget, describe_error
-from everstep.settings.config import is_loopback
+from everstep.settings.hosts import is_loopback
 from everstep.settings.receiver import Receiver
 
 SEND_TIMEOUT_S = 20.0

@@ -1,37 +1,35 @@
-"""The settings of a Manager and of a lighthouse, and the checks of their values.
+"""The settings of a Manager and of a lighthouse, and how the environment fills them in.
 
 An argument wins over the environment, and the environment over the default. A wrong value raises a
 ConfigError that names the argument or variable, the value, and the remedy. The variables are
 explained in docs/command-line.md.
 
 Apart from cli.py and a worker's start (worker_environment.py, launcher/script.py), only this module
-reads the environment. It writes only torch's NCCL variables.
+reads the environment. It writes only torch's NCCL variables (nccl_variables.py).
 """
 
-import contextlib
 import dataclasses
-import ipaddress
-import math
 import os
-import socket
-import stat
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
-from everstep.core.commands import shell_command
-from everstep.core.types import JOB_ID_CHARS_MAX, REPLICA_ID_CHARS_MAX
+from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
 from everstep.settings import addresses, spelling
+from everstep.settings.checks import (
+    check_count,
+    check_duration,
+    check_flag,
+    check_job_id,
+    check_name,
+)
+from everstep.settings.hosts import LIGHTHOUSE_PORT, is_loopback, lighthouse_url
+from everstep.settings.nccl_variables import NCCL_VARIABLES, missing_nccl_defaults
 from everstep.settings.receiver import Receiver
+from everstep.settings.tokens import check_token, read_token_file, token_in
 
-LIGHTHOUSE_PORT = 29520
-TOKEN_BYTES_MIN = 8
-TOKEN_BYTES_MAX = 4096
-# At most this much of a token file is read. That is twice the size of the longest token in UTF-32,
-# which has four bytes for each character.
-TOKEN_FILE_BYTES_MAX = 8 * TOKEN_BYTES_MAX
 REPLICA_GROUPS_MAX = 100_000
 GROUP_RANKS_MAX = 10_000
 WORKER_CHARS_MAX = 128
@@ -218,52 +216,7 @@ class LighthouseSettings:
         return self.heartbeat_timeout_s / 4
 
 
-# Everstep sets these variables even if the environment has other values for them.
-#
-# torch has two threads that may end the process when an NCCL peer dies. ASYNC_ERROR_HANDLING=0
-# keeps the *watchdog* from doing so, and ENABLE_MONITORING=0 turns the *monitor* off. Both must be
-# set when the process group is made. An existing ASYNC_ERROR_HANDLING=1 is not taken for the user's
-# choice, since torchrun sets it for every job.
-#
-# With more ranks than RANKS_PER_ROOT (128 by default), several ranks each create an NCCL unique id.
-# Everstep distributes only rank 0's id, so it raises that threshold.
-NCCL_VARIABLES = {
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    "TORCH_NCCL_ENABLE_MONITORING": "0",
-    "TORCH_NCCL_RANKS_PER_ROOT": "4096",
-}
-# The user's own values override these defaults, which avoid two problems of torch up to 2.14:
-# - To print the flight recorder after an error, torch's watchdog thread imports Python modules,
-#   concurrently with the script's own code.
-# - Without a timeout, a communicator that never connects blocks a thread for half an hour.
-NCCL_DEFAULTS = {"TORCH_FR_BUFFER_SIZE": "0", "TORCH_NCCL_NONBLOCKING_TIMEOUT": "300"}
-
-
-def _missing_nccl_defaults(environ: Mapping[str, str]) -> dict[str, str]:
-    given = set(environ)
-    # This is the older name of TORCH_FR_BUFFER_SIZE. Setting the new name would override it.
-    if "TORCH_NCCL_TRACE_BUFFER_SIZE" in given:
-        given.add("TORCH_FR_BUFFER_SIZE")
-    return {name: value for name, value in NCCL_DEFAULTS.items() if name not in given}
-
-
-def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment for a worker of a replica group, whose script may make NCCL groups.
-
-    `manager_settings` sets the NCCL variables too. But that comes too late if the script has
-    already made an NCCL process group of its own, for two reasons:
-
-    - torch reads some of the variables only once, for the first NCCL group of the process.
-    - Up to torch 2.14, an error in any NCCL group, including Everstep's, triggers the monitor of
-      that first group. If that monitor is on, it ends the process.
-
-    TORCH_NCCL_ASYNC_ERROR_HANDLING is left out here, because torch reads it again for each process
-    group. `manager_settings` sets it in time for Everstep's groups. An error in a group that the
-    script has made earlier may still end the process, as under torchrun.
-    """
-    needed = dict(NCCL_VARIABLES)
-    del needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"]
-    return {**environ, **_missing_nccl_defaults(environ), **needed}
+# ---- settings from arguments and the environment
 
 
 def manager_settings(
@@ -290,7 +243,7 @@ def manager_settings(
     # Record the values before we change them. The script's existing process groups still use them.
     nccl_environment = {name: value for name, value in env.items() if name.startswith("TORCH_")}
     if others.get("backend") == "nccl" and environ is None:
-        os.environ.update(NCCL_VARIABLES | _missing_nccl_defaults(os.environ))
+        os.environ.update(NCCL_VARIABLES | missing_nccl_defaults(os.environ))
     address = lighthouse
     if address is None:
         address = spelling.variable(env, "EVERSTEP_LIGHTHOUSE") or None
@@ -406,7 +359,7 @@ def job_token(
     if not text:
         return None
     # `fsencode` restores the exact bytes that were set, even if they are not valid UTF-8.
-    found = _token_in(os.fsencode(text))
+    found = token_in(os.fsencode(text))
     check_token("EVERSTEP_TOKEN", found)
     return found
 
@@ -418,129 +371,6 @@ def token_path(token_file: str | Path | None, environ: Mapping[str, str]) -> Pat
     return path_of(token_file) if token_file else None
 
 
-def read_token_file(path: Path) -> bytes:
-    """Return the token in the file.
-
-    Raises ConfigError if the file is unreadable, is accessible to other users, or holds a token of
-    the wrong length.
-    """
-    try:
-        with path.open("rb") as file:
-            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            content = file.read(TOKEN_FILE_BYTES_MAX)
-    except OSError as error:
-        raise ConfigError(f"token file {path} cannot be read: {error.strerror}") from error
-    if mode & (stat.S_IRWXG | stat.S_IRWXO):
-        remedy = shell_command("chmod", "600", path.absolute())
-        raise ConfigError(f"token file {path} has mode {mode:04o}, so others can read it: {remedy}")
-    token = _token_in(content)
-    check_token(f"token file {path}", token)
-    return token
-
-
-def _token_in(content: bytes) -> bytes:
-    """Return the token without the quotes, blanks or byte-order mark that tools put around it.
-
-    A binary token is not decoded, and is only stripped of surrounding whitespace.
-    """
-    try:
-        text = spelling.unquoted(spelling.decoded(content)).replace("\r\n", "\n")
-    except UnicodeDecodeError:
-        return content.strip()
-    is_text = "".join(text.split()).isprintable()
-    # Earlier releases count the quotes as part of the token, so `"secret"` is a valid token of 8
-    # bytes there. Without its quotes it would be too short. So such a token keeps them.
-    is_too_short = 0 < len(text.encode()) < TOKEN_BYTES_MIN
-    needs_its_quotes = is_too_short and content.startswith((b'"', b"'"))
-    if is_text and not needs_its_quotes:
-        return text.encode()
-    return content.strip()
-
-
-def path_of(path: str | os.PathLike[str]) -> Path:
-    """Return the path without stray quotes and blanks, and with `~` expanded."""
-    return Path(spelling.path(os.fspath(path)))
-
-
-def lighthouse_url(address: str, name: str = "lighthouse") -> str:
-    """Turn `host:port`, a port alone or an http(s) URL into a URL without a final slash.
-
-    Several addresses are separated by commas. An invalid address raises a ConfigError whose message
-    begins with `name`.
-    """
-    try:
-        return ",".join(addresses.lighthouse_urls(str(address), LIGHTHOUSE_PORT))
-    except ValueError as error:
-        is_explained = isinstance(error, spelling.ValueErrorWithHint)
-        advice = error if is_explained else "give host:port or http://host:port"
-        shown = addresses.without_secrets(str(address))
-        raise ConfigError(f"{name}={shown!r} is no address of a lighthouse; {advice}") from None
-
-
-def is_ipv6(host: str) -> bool:
-    """Return whether the host is an IPv6 address, or a name that has only such addresses."""
-    with contextlib.suppress(OSError):
-        families = {family for family, *_ in socket.getaddrinfo(host, None)}
-        return families == {socket.AF_INET6}
-    return ":" in host
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether the host is `localhost` or a loopback address, in any spelling."""
-    try:
-        name = addresses.host(host)
-        return name == "localhost" or ipaddress.ip_address(name).is_loopback
-    except ValueError:
-        return False
-
-
-# ---- checks, for settings here and for arguments elsewhere
-
-
-def check_duration(name: str, value: object) -> None:
-    """Raise ConfigError unless the value is a finite number of seconds above zero."""
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < math.inf:
-        raise ConfigError(f"{name}={value!r} is no duration: give seconds, a finite number above 0")
-
-
-def check_flag(name: str, value: object) -> None:
-    """Accept only True and False: the text "no" would count as true."""
-    if not isinstance(value, bool):
-        raise ConfigError(f"{name}={value!r} must be True or False")
-
-
-def check_count(name: str, value: object, lowest: int, highest: int) -> None:
-    if not isinstance(value, int) or isinstance(value, bool) or not lowest <= value <= highest:
-        raise ConfigError(f"{name}={value!r} must be a whole number from {lowest} to {highest}")
-
-
-def check_job_id(name: str, value: str) -> None:
-    check_name(f"{name} (EVERSTEP_JOB_ID)", value, JOB_ID_CHARS_MAX)
-
-
-def check_token(name: str, token: bytes | None) -> None:
-    """Raise ConfigError for a token of the wrong length. The message never shows the token."""
-    if token is not None and not TOKEN_BYTES_MIN <= len(token) <= TOKEN_BYTES_MAX:
-        raise ConfigError(
-            f"{name} has {len(token)} bytes; a job token has {TOKEN_BYTES_MIN} to "
-            f"{TOKEN_BYTES_MAX}. Make one with: (umask 077; head -c 32 /dev/urandom | base64 > "
-            "token)"
-        )
-
-
-def check_name(name: str, value: str, chars_max: int) -> None:
-    if not 0 < len(value) <= chars_max or not value.isprintable() or value != value.strip():
-        raise ConfigError(
-            f"{name}={value[:chars_max]!r} must have 1 to {chars_max} printable characters, and "
-            "must not begin or end with a space"
-        )
-
-
-def count_in(env: Mapping[str, str], variable: str) -> int:
-    """Return the variable as a count, or 0 if it is not set. Raises ConfigError for other text."""
-    return spelling.COUNT.parse(spelling.variable(env, variable) or "0", variable)
-
-
 def named_lighthouse(address: str | None) -> str:
     """Return the lighthouse that the argument or else the environment names, as typed, or ""."""
     return address or spelling.variable(os.environ, "EVERSTEP_LIGHTHOUSE")
@@ -549,6 +379,19 @@ def named_lighthouse(address: str | None) -> str:
 def named_job(job_id: str | None) -> str | None:
     """Return `job_id` if it is given, else the value of EVERSTEP_JOB_ID, else None."""
     return job_id or name_in(os.environ, "EVERSTEP_JOB_ID") or None
+
+
+# ---- single values
+
+
+def path_of(path: str | os.PathLike[str]) -> Path:
+    """Return the path without stray quotes and blanks, and with `~` expanded."""
+    return Path(spelling.path(os.fspath(path)))
+
+
+def count_in(env: Mapping[str, str], variable: str) -> int:
+    """Return the variable as a count, or 0 if it is not set. Raises ConfigError for other text."""
+    return spelling.COUNT.parse(spelling.variable(env, variable) or "0", variable)
 
 
 def name_in(env: Mapping[str, str], variable: str) -> str:

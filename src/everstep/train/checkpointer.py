@@ -1,22 +1,20 @@
-"""The Checkpointer, which decides when a checkpoint is due, starts the save, and resumes the job.
+"""The Checkpointer, which resumes the job from a checkpoint, and starts each save when it is due.
 
-The code that writes, reads and deletes the files is in train/checkpoints/. The engine calls the
-methods here through their base class `Checkpoints` (engine/live_state.py), which documents them.
+Its parts are in train/checkpoints/, which also has all code that writes, reads and deletes files.
+The engine calls the methods here through their base class `Checkpoints` (engine/live_state.py),
+which documents them.
 
 A *history* is one unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
 """
 
-import atexit
-import contextlib
 import dataclasses
 import logging
 import numbers
 import re
 import secrets
-import sys
 import time
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -25,15 +23,17 @@ from everstep.core.types import Lineage
 from everstep.engine.live_state import Checkpoints
 from everstep.engine.recovering import WAIT_SLICE_S
 from everstep.errors import ConfigError
-from everstep.monitor import agent_notes
 from everstep.monitor.beats import here
-from everstep.settings.config import check_count
+from everstep.settings.checks import check_count
 from everstep.train.checkpoints import files, resuming
+from everstep.train.checkpoints.agent_reports import not_a_hang, report_last_save
 from everstep.train.checkpoints.background import BackgroundSave
 from everstep.train.checkpoints.ownership import Ownership, format_time
+from everstep.train.checkpoints.probe import delete_probe, find_probe, write_probe
 from everstep.train.checkpoints.pruning import Pruner
 from everstep.train.checkpoints.saving import Writer
-from everstep.train.checkpoints.storage import RETRY_S, Storage, StorageFailed, is_full
+from everstep.train.checkpoints.schedule import Schedule
+from everstep.train.checkpoints.storage import RETRY_S, Storage, StorageFailed
 from everstep.train.checkpoints.tree import StateCopy
 from everstep.train.manager import Manager, engine_of
 
@@ -45,10 +45,6 @@ TIMEOUT_BASE_S = 60.0
 TIMEOUT_BYTES_PER_S = 10e6
 # The default timeout doubles after each save that times out, up to this many times in a row.
 TIMEOUT_DOUBLINGS_MAX = 4
-# A warning is logged when a checkpoint that is due has waited this long for the previous one.
-WARN_OVERDUE_S = 10.0
-# The name under which the hang detection sees the time that the script spends on a save.
-SECTION = "everstep:checkpoint"
 # The reason for a failed save travels in every heartbeat, and is cut to this length.
 FAILURE_CHARS_MAX = 400
 
@@ -56,7 +52,6 @@ FAILURE_CHARS_MAX = 400
 _ALONE = "alone"
 # The user and password in a URL. They must not reach the status, or a notification.
 _LOGIN = re.compile(r"(?<=://)[^/\s]*@")
-_WRONG_FOLDER_ERRORS = (PermissionError, NotADirectoryError, FileExistsError, FileNotFoundError)
 
 # torch warns needlessly when a script reads a checkpoint with torch's own `load`, in one process.
 warnings.filterwarnings(
@@ -110,8 +105,8 @@ class Checkpointer(Checkpoints):
             _check_duration("retry_s", retry_s, TIMEOUT_MAX_S)
         self._engine = engine
         self._storage = Storage(folder, retry_s)
-        self._every_steps = every_steps
-        self._every_s = None if every_minutes is None else 60 * every_minutes
+        every_s = None if every_minutes is None else 60 * every_minutes
+        self._schedule = Schedule(every_steps=every_steps, every_s=every_s)
         self._keep = keep
         self._timeout_s = timeout_s
         self._rank = 0
@@ -120,11 +115,6 @@ class Checkpointer(Checkpoints):
         self._start_id = ""
         self._writer: Writer | None = None
         self._warned_folders: set[str] = set()
-        # When the last checkpoint was due, whoever wrote it.
-        self._last_due_at = time.monotonic()
-        # Since when a checkpoint has been due, or None while no checkpoint is due. A checkpoint
-        # stays due over several steps if the previous save still runs.
-        self._overdue_since: float | None = None
         # The last committed step, if this group is the one that writes checkpoints. Otherwise None.
         self._step_to_save: int | None = None
         # The step of the save that was begun last, even if it has failed. After a resume it is the
@@ -154,64 +144,18 @@ class Checkpointer(Checkpoints):
         self._rank, self._ranks = rank, ranks
         self._storage.open()
         start_id = secrets.token_hex(8)
-        has_probe = rank == 0 and self._write_probe(start_id)
+        has_probe = rank == 0 and write_probe(self._storage, start_id)
         local_values = msgspec.msgpack.encode((start_id, self._storage.url, has_probe))
         # Every rank adopts the values of rank 0.
         leader_values = self._all_gather("folder", local_values)[0]
         self._start_id, url, has_probe = msgspec.msgpack.decode(leader_values)
         if has_probe and rank > 0:
-            self._find_probe(url)
+            self._storage = find_probe(self._storage, self._start_id, rank=rank, leader_url=url)
         # This is a barrier. Rank 0 may delete the probe file only after every rank has seen it.
         self._all_gather("folder found", b"")
         if has_probe and rank == 0:
-            with contextlib.suppress(StorageFailed):
-                self._storage.delete(_probe_name(start_id))
+            delete_probe(self._storage, start_id)
         self.saves_to = self._storage.url
-
-    def _write_probe(self, start_id: str) -> bool:
-        """Write an empty file to check that the folder is writable.
-
-        Return False if the storage is full, which does not keep the job from starting.
-        """
-        try:
-            self._storage.write(_probe_name(start_id), lambda _: None)
-        except StorageFailed as error:
-            if is_full(error.__cause__):
-                log.warning("the storage is full: %s", error)
-                return False
-            # The type of the error decides whether `everstep run` restarts this group. An outage
-            # may pass, so it raises StorageFailed, which allows a restart. A restart cannot fix a
-            # wrong folder, so that raises a plain ConfigError.
-            is_wrong_folder = isinstance(error.__cause__, _WRONG_FOLDER_ERRORS)
-            error_type = ConfigError if is_wrong_folder else StorageFailed
-            raise error_type(
-                f"checkpoints cannot be written to {self._storage.url}: {error.__cause__}. Give a "
-                "folder that this process may write to"
-            ) from error
-        return True
-
-    def _find_probe(self, leader_url: str) -> None:
-        """Check that this rank sees rank 0's probe file, and switch to rank 0's URL if need be."""
-        probe = _probe_name(self._start_id)
-        if probe in self._storage.list():
-            return
-        leader_storage = Storage(leader_url, self._storage.retry_s)
-        leader_storage.open()
-        if probe not in leader_storage.list():
-            raise ConfigError(
-                f"rank {self._rank} does not see what rank 0 writes into {leader_url}. The ranks "
-                "of a replica group write one checkpoint together: give them a folder on a shared "
-                "file system, or a URL such as s3://bucket/run"
-            )
-        log.warning(
-            "the ranks of this group name different folders for checkpoints: %s on rank %d, %s on "
-            "rank 0. The folder of rank 0 is used. A folder whose name contains the current time "
-            "will not be found at the next start",
-            self._storage.url,
-            self._rank,
-            leader_url,
-        )
-        self._storage = leader_storage
 
     def newest(self) -> int | None:
         return resuming.newest_step(self._storage)
@@ -318,31 +262,20 @@ class Checkpointer(Checkpoints):
 
     @property
     def since_due_s(self) -> float:  # type: ignore[override]
-        return time.monotonic() - self._last_due_at
+        return self._schedule.since_due_s
 
     def state_replaced(self, since_due_s: float) -> None:
-        self._last_due_at = time.monotonic() - since_due_s
+        self._schedule.take_over(since_due_s)
         self._step_to_save, self.is_asked_for = None, False
 
     def is_due(self, step: int) -> bool:
-        by_steps = self._every_steps is not None and step % self._every_steps == 0
-        by_time = self._every_s is not None and self.since_due_s >= self._every_s
-        if self._overdue_since is None and (by_steps or by_time):
-            self._overdue_since = time.monotonic()
-        if self._overdue_since is None:
-            return False
-        # A checkpoint is due. But while the previous save runs, it is put off to a later step.
-        if self._latest_save is None or self._latest_save.is_over:
-            return True
-        if time.monotonic() - self._overdue_since >= WARN_OVERDUE_S:
-            self._latest_save.warn_late("the next one is due, and waits for it")
-        return False
+        return self._schedule.is_due(step, self._latest_save)
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:
         # `is_first` is True in the one group that writes the checkpoints.
         self._step_to_save = step if is_first else None
         if is_due:
-            self._overdue_since, self._last_due_at = None, time.monotonic()
+            self._schedule.begin_interval()
             self.is_asked_for = is_first
 
     # ---- saving
@@ -355,12 +288,12 @@ class Checkpointer(Checkpoints):
             # to storage that hangs. Nobody needs that part any more, so cancel the writing.
             if self._latest_save is not None:
                 self._latest_save.cancel()
-            with _not_a_hang():
+            with not_a_hang():
                 self._begin_save(state, is_last=False)
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         self.is_asked_for = False
-        with _not_a_hang():
+        with not_a_hang():
             if state is not None and self._has_save_to_begin:
                 self._begin_save(state(), is_last=True)
             self._wait_for_save()
@@ -369,7 +302,7 @@ class Checkpointer(Checkpoints):
                 self._begin_save(state(), is_last=True)
                 self._wait_for_save()
         if state is not None and self._step_to_save is not None and self._rank == 0:
-            self._report_outcome(self._step_to_save)
+            self._failure = report_last_save(self._step_to_save, self._latest_save)
 
     def _wait_for_save(self) -> None:
         while self._latest_save is not None and not self._latest_save.wait(WAIT_SLICE_S):
@@ -394,25 +327,6 @@ class Checkpointer(Checkpoints):
         assert self._writer is not None
         name = files.digest_of(self._writer.name.encode())
         self._writer = dataclasses.replace(self._writer, name=name)
-
-    def _report_outcome(self, last_step: int) -> None:
-        """Tell `everstep run` whether the last step is saved. If not, `everstep run` exits with 1.
-
-        Nothing is raised here, since the script may still save its model after the manager ends.
-        Without `everstep run`, the failure is printed once more when the process exits.
-        """
-        if self._latest_save is not None:
-            why = self._latest_save.failure
-            text = f"the job's last checkpoint, of step {last_step}, was not written: {why}"
-            self._failure = f"everstep: {text}" if why else None
-            # After a successful save, the empty text clears any earlier note of a failure.
-            is_reported_by_agent = agent_notes.note_unsaved(text if why else "")
-            atexit.unregister(_print_failure)
-            if self._failure and not is_reported_by_agent:
-                atexit.register(_print_failure, self._failure)
-            if self._latest_save.failure:
-                return
-        agent_notes.note_saved(last_step)
 
     @property
     def _has_save_to_begin(self) -> bool:
@@ -452,31 +366,7 @@ class Checkpointer(Checkpoints):
         self.failed_save = started_at, _LOGIN.sub("", why)[:FAILURE_CHARS_MAX]
 
 
-def _print_failure(line: str) -> None:
-    sys.stderr.write(f"{line}\n")
-
-
-def _probe_name(start_id: str) -> str:
-    return f".probe-{start_id}"
-
-
 def _check_duration(name: str, value: object, maximum: float) -> None:
     is_number = isinstance(value, numbers.Real)
     if value is not None and not (is_number and 0 < value <= maximum):  # type: ignore[operator]
         raise ConfigError(f"{name}={value!r} must be more than 0, and at most {maximum:g}")
-
-
-@contextlib.contextmanager
-def _not_a_hang() -> Iterator[None]:
-    """Tell the rank monitor that the block has its own timeout, and must not count as a hang."""
-    # The rank monitor is the part of the agent that detects hangs, and `here` reports this
-    # process's progress to it. Normally the monitor learns a time limit for each *section* of the
-    # code. A save has a timeout of its own, so no learned limit must apply to it.
-    here.describe(SECTION, has_own_timeout=True)
-    try:
-        with here.section(SECTION):
-            yield
-    finally:
-        # The monitor can also limit the time outside of all sections, counted from the end of the
-        # last one. The end of this section must not start that clock.
-        here.mark_unused((SECTION,))

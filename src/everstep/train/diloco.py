@@ -20,7 +20,7 @@ from everstep.engine.engine import Engine
 from everstep.engine.reducer import BeforeForward
 from everstep.engine.step_result import StepResult
 from everstep.errors import ConfigError
-from everstep.settings.config import check_count
+from everstep.settings.checks import check_count
 from everstep.train.ddp import DistributedDataParallel
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer

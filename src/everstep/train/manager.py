@@ -26,7 +26,8 @@ from everstep.engine.live_state import Stateful
 from everstep.engine.step_result import StepResult as StepResult
 from everstep.errors import ConfigError
 from everstep.recovery import RecoveryTransport
-from everstep.settings.config import check_count, check_flag, runs_along
+from everstep.settings.checks import check_count, check_flag
+from everstep.settings.config import runs_along
 from everstep.train import formats
 from everstep.train.members_group import MembersGroup
 from everstep.train.optimizer_state import load_exactly

@@ -17,7 +17,7 @@ from everstep.engine.buckets import local_part
 from everstep.engine.live_state import Stateful
 from everstep.engine.step_result import StepResult
 from everstep.errors import ConfigError
-from everstep.settings.config import check_flag
+from everstep.settings.checks import check_flag
 from everstep.train.edited_settings import EditedSettings, settings_of
 from everstep.train.fed_parameters import FedParameters
 from everstep.train.manager import Manager, engine_of

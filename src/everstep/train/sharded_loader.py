@@ -1,31 +1,28 @@
 """A loader for streaming data: a list of shards, each read by one replica group at a time.
 
-shard_queue.py says who reads which shard, and open_shard.py reads one. This file hands the batches
-to the script, and tells the other groups what this group has read. A group's *slot* is its number
-among the readers of a step. Its *path* is the shards that it may read in that step: its current
-shard, and a second shard in case the first ends within the step.
+shard_queue.py says who reads which shard, open_shard.py reads one, and loader_states.py shares what
+is needed to read on in another group's shard. This file hands the batches to the script, and tells
+the other groups what this group has read.
+
+A group's *slot* is its number among the readers of a step. Its *path* is the shards that it may
+read in that step: its current shard, and a second shard in case the first ends within the step.
 """
 
 import functools
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-import torch
-
-from everstep.collectives.process_group import ReduceOp
-from everstep.engine.header import Contribution, bytes_of
-from everstep.engine.journal import TensorReduction
+from everstep.engine.header import Contribution
 from everstep.engine.step_result import StepResult
 from everstep.errors import ConfigError
-from everstep.settings.config import check_count
+from everstep.settings.checks import check_count
 from everstep.train import formats
+from everstep.train.batch_sources import add_source, check_not_replaced, in_steps
+from everstep.train.loader_states import LoaderStates
 from everstep.train.manager import Manager, engine_of
-from everstep.train.open_shard import LoaderState, OpenShard, pack, unpack
+from everstep.train.open_shard import LoaderState, OpenShard
 from everstep.train.sample_stream import find_overlap, slots_of
-from everstep.train.sampler import add_source, check_not_replaced, in_steps
 from everstep.train.shard_queue import ShardQueue
-
-_LENGTH_BYTES = 8
 
 Shard = TypeVar("Shard")
 
@@ -90,8 +87,7 @@ class ShardedLoader(Generic[Shard]):
         # The id of the history in which `_queue.readers` were recorded. If the job's history is
         # another, the job has resumed from a checkpoint, and those readers are gone.
         self._history = ""
-        # For each shard in progress, the newest loader state that its reader has shared.
-        self._loader_states: dict[int, LoaderState] = {}
+        self._loader_states = LoaderStates(engine)
 
         self._slot = 0
         self._slots = 1
@@ -113,8 +109,6 @@ class ShardedLoader(Generic[Shard]):
         # The last batch. A group with nothing to read gets it again, and it then does not count.
         # The list is empty before the first draw, and has one item afterwards.
         self._latest_batch: list[Any] = []
-        # The table in which `before_vote` gathers the loaders' states, with a row for each slot.
-        self._state_table: torch.Tensor | None = None
 
         self._name = add_source(manager, self, name, "loader")
 
@@ -150,7 +144,7 @@ class ShardedLoader(Generic[Shard]):
             "begun": [[*item] for item in self._queue.begun.items()],
             "readers": [[*item] for item in self._queue.readers.items()],
             "history": self._history,
-            "states": [[shard, *state] for shard, state in self._loader_states.items()],
+            "states": [[shard, *state] for shard, state in self._loader_states.by_shard.items()],
         }
         return formats.SHARDED_LOADER.write(state)
 
@@ -160,7 +154,9 @@ class ShardedLoader(Generic[Shard]):
         self._queue.begun = dict(state["begun"])
         self._queue.readers = dict(state["readers"])
         self._history = state["history"]
-        self._loader_states = {shard: LoaderState(*rest) for shard, *rest in state["states"]}
+        self._loader_states.by_shard = {
+            shard: LoaderState(*rest) for shard, *rest in state["states"]
+        }
         self._path = None
         self._open_shards = {}
 
@@ -260,7 +256,7 @@ class ShardedLoader(Generic[Shard]):
                 self._open_shards[shard] = OpenShard(
                     functools.partial(self._make_loader, self._shards[shard]),
                     start_batch,
-                    self._loader_states.get(shard),
+                    self._loader_states.by_shard.get(shard),
                     rank=rank,
                     ranks=ranks,
                     state_every=self.STATE_EVERY,
@@ -282,7 +278,7 @@ class ShardedLoader(Generic[Shard]):
         _, ranks = self._place()
         return ranks
 
-    # ---- what the engine calls
+    # ---- what the engine calls: the protocol `Samples` in engine/sample_sources.py
 
     @property
     def has_drawn(self) -> bool:
@@ -321,31 +317,13 @@ class ShardedLoader(Generic[Shard]):
     check = staticmethod(find_overlap)
 
     def before_vote(self) -> None:
-        """Every STATE_EVERY steps, share the loader's state, for whoever takes this shard over.
+        """Every STATE_EVERY steps, share the loader's state, for whoever takes this shard over."""
+        self._loader_states.forget_gathered()
+        if self._engine.current_step() % self.STATE_EVERY == 0:
+            self._loader_states.gather(self._state_to_share(), slot=self._slot, slots=self._slots)
 
-        This is an all-gather, done as a sum. Each member fills its own row of a table of zeros with
-        the state's length and its bytes, so the sum of all tables has every row.
-        """
-        self._state_table = None
-        if self._engine.current_step() % self.STATE_EVERY:
-            return
-        packed_state = self._state_to_share()
-        # All members' tables must have the same shape, so they first agree on its size.
-        sizes = torch.tensor([len(packed_state), self._slots], device="cpu")
-        self._reduce(sizes, ReduceOp.MAX)
-        width, slots = sizes.tolist()
-        if width:
-            self._state_table = torch.zeros(
-                slots, _LENGTH_BYTES + width, dtype=torch.uint8, device="cpu"
-            )
-            row = len(packed_state).to_bytes(_LENGTH_BYTES, "little") + packed_state
-            self._state_table[self._slot, : len(row)] = torch.frombuffer(
-                bytearray(row), dtype=torch.uint8
-            )
-            self._reduce(self._state_table, ReduceOp.SUM)
-
-    def _state_to_share(self) -> bytes:
-        """Return this group's newest loader state, packed with its shard's index, or b"".
+    def _state_to_share(self) -> tuple[int, LoaderState] | None:
+        """Return this group's newest loader state, together with its shard's index, or None.
 
         A shard is read ahead, so its state may be from beyond the batches that this step commits.
         Such a state is not shared, since a group that loaded it would skip untrained batches.
@@ -356,12 +334,8 @@ class ShardedLoader(Generic[Shard]):
             if opened is None or opened.state is None:
                 continue
             if opened.state.batches <= opened.committed + reduced:
-                return pack([shard, *opened.state])
-        return b""
-
-    def _reduce(self, tensor: torch.Tensor, op: ReduceOp) -> None:
-        self._engine.reduce(TensorReduction(tensor, op, is_average=False))
-        self._engine.complete_reductions()
+                return shard, opened.state
+        return None
 
     def step_decided(self, decision: StepResult) -> None:
         # An aborted step has no contributions, so nothing is committed below.
@@ -374,7 +348,7 @@ class ShardedLoader(Generic[Shard]):
         if drawing:
             self._drop_readers_after_resume()
             self._queue.commit(drawing)
-            self._store_shared_states()
+            self._loader_states.commit(shards_in_progress=self._queue.begun)
             for shard, reduced in zip(self._path or [], self._reduced, strict=False):
                 if reduced:
                     self._open_shards[shard].commit(reduced)
@@ -405,20 +379,3 @@ class ShardedLoader(Generic[Shard]):
         self._path = None
         self._reduced = [0, 0]
         self._unreduced_batches = 0
-
-    def _store_state(self, row: bytes) -> None:
-        size = int.from_bytes(row[:_LENGTH_BYTES], "little")
-        if size:
-            shard, batches, state = unpack(row[_LENGTH_BYTES : _LENGTH_BYTES + size])
-            self._loader_states[shard] = LoaderState(batches, state)
-
-    def _store_shared_states(self) -> None:
-        """Keep the states that this step has shared, and drop those of shards that have ended."""
-        if self._state_table is not None:
-            for row in self._state_table:
-                self._store_state(bytes_of(row))
-        self._loader_states = {
-            shard: state
-            for shard, state in self._loader_states.items()
-            if shard in self._queue.begun
-        }

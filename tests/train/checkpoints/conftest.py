@@ -2,7 +2,7 @@ import atexit
 
 import pytest
 
-from everstep.train import checkpointer
+from everstep.train.checkpoints import agent_reports
 from tests.train.checkpoints.faulty import FAULTS
 
 
@@ -17,4 +17,4 @@ def faulty():
 def no_last_line():
     """A last checkpoint that a test lets fail is not reported again when pytest exits."""
     yield
-    atexit.unregister(checkpointer._print_failure)
+    atexit.unregister(agent_reports._print_failure)

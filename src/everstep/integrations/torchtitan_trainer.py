@@ -1,0 +1,363 @@
+"""Makes torchtitan's trainer a member of a job of replica groups. torchtitan.py puts it to use.
+
+torchtitan's trainer believes that it trains alone, on the ranks of its group. This module adds what
+several groups need: it averages the gradients, picks the group's part of the data, repeats aborted
+steps, and registers the state that a joining group takes over. Only the *first* group writes
+checkpoints and logs. That is the lowest-ranked of the groups that made the last step.
+
+The trainer and the Manager each count steps. Normally their counts are equal. With DiLoCo, the
+Manager counts only the averages. If there is one after every 5 steps, the trainer's step 20 is the
+Manager's step 4.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import importlib
+import types
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+from everstep.engine.live_state import Checkpoints
+from everstep.errors import ConfigError
+from everstep.integrations.torchtitan_data import ShardedData
+from everstep.train.ddp import DistributedDataParallel
+from everstep.train.diloco import DiLoCo, nesterov, plain_average
+from everstep.train.manager import Manager, engine_of
+from everstep.train.optimizer import Optimizer
+
+SUPPORTED_VERSION = "0.3.0"
+# In torchtitan's settings, this stands for a batch size or a step that is not given.
+_NOT_SET = -1
+
+
+def _import_trainer() -> Any:
+    """Import `torchtitan.trainer`. Raises ConfigError if its Trainer has an unsupported interface.
+
+    This checks for a method, since torchtitan's version number stays the same for months.
+    """
+    module = importlib.import_module("torchtitan.trainer")
+    if not hasattr(module.Trainer, "forward_backward_step"):
+        version = getattr(importlib.import_module("torchtitan"), "__version__", "here")
+        raise ConfigError(
+            f"Everstep works with the trainer of torchtitan {SUPPORTED_VERSION}, and torchtitan "
+            f"{version} has another: pip install torchtitan=={SUPPORTED_VERSION}"
+        )
+    return module
+
+
+_torchtitan: Any = _import_trainer()
+
+
+class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # untyped base
+    """Overrides methods of the configuration's own trainer. `over_groups` combines the two."""
+
+    # Whether this is the first group, which writes checkpoints and logs for all.
+    is_first = False
+
+    optimizers: Any
+    lr_schedulers: Any
+
+    def __init__(self, config: Any) -> None:
+        if not config.training.disable_cuda_graphs:
+            raise ConfigError(
+                "CUDA graphs do not work over replica groups: leave training.disable_cuda_graphs on"
+            )
+        backend = "nccl" if torch.cuda.is_available() else "gloo"
+        self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
+        # This is the number of replica groups that the job has when all are there.
+        groups = engine_of(manager).announced_groups
+        global_batch_size = config.training.global_batch_size
+        if global_batch_size > 0 and global_batch_size % groups:
+            raise ConfigError(
+                f"training.global_batch_size={global_batch_size} is not divisible by the number "
+                f"of replica groups, {groups}"
+            )
+        # How many forward and backward passes the current step has begun.
+        self._passes_in_step = 0
+        # The number of tokens in the current step, averaged over the groups.
+        self._mean_tokens = torch.zeros((), device="cpu")
+        # The trainer gets this group's share of the global batch size, or _NOT_SET if none is set.
+        group_batch_size = global_batch_size // groups if global_batch_size >= 0 else _NOT_SET
+        # The trainer makes its data loader, metrics and profiler by calling `build` on those parts
+        # of the configuration. `_ConfigWithBuild` redirects these three calls to our code.
+        super().__init__(
+            dataclasses.replace(
+                config,
+                training=dataclasses.replace(config.training, global_batch_size=group_batch_size),
+                dataloader=_ConfigWithBuild(
+                    config.dataloader, functools.partial(ShardedData, manager)
+                ),
+                metrics=_ConfigWithBuild(config.metrics, self._build_metrics),
+                profiler=_ConfigWithBuild(config.profiler, self._build_profiler),
+            )
+        )
+        self._diloco = self._set_up_diloco(config) if config.semi_sync_method else None
+        # How many of the trainer's steps make up one step of the Manager.
+        self._steps_per_commit = self._diloco.interval if self._diloco else 1
+        if not self._diloco:
+            self._wrapped_parts = [
+                self._wrap_part(part, f"model.{number}")
+                for number, part in enumerate(self.model_parts)
+            ]
+            schedulers = self.lr_schedulers
+            self.optimizers = Optimizer(manager, self.optimizers, schedulers=[schedulers])
+            # Our optimizer advances the schedules when a step commits, so the trainer must not.
+            self.lr_schedulers = types.SimpleNamespace(
+                step=lambda: None, get_metrics=schedulers.get_metrics
+            )
+        # These are the last committed step and the last saved one, as the trainer counts steps.
+        self._committed_step = 0
+        self._saved_step = 0
+        # Everstep will call `newest`, `load`, `step_committed` and `end`, which override methods of
+        # the base class Checkpoints. They count steps as the Manager does.
+        engine_of(manager).set_checkpoints(self)
+        # A joiner takes over the trainer's counters, too.
+        manager.register("trainer", self)
+        # Keep the checkpointer's original methods, and put ours in their place.
+        self._original_load = self.checkpointer.load
+        self._original_save = self.checkpointer.save
+        self.checkpointer.load = self._join
+        self.checkpointer.save = self._write_if_first
+
+    def _wrap_part(self, part: torch.nn.Module, name: str) -> DistributedDataParallel:
+        """Have the gradients of this part of the model averaged over the groups.
+
+        The wrapper works by hooks, so the trainer goes on calling the part itself.
+        """
+        # RoPE's tables of positions are the same in every group, so the wrapper may ignore them.
+        tables = [
+            f"{path}.cache"
+            for path, module in part.named_modules()
+            if type(module).__name__.endswith("RoPE")
+        ]
+        part._ddp_params_and_buffers_to_ignore = tables  # type: ignore[assignment]
+        return DistributedDataParallel(self._manager, part, name=name, ranks="parts")
+
+    def _set_up_diloco(self, config: Any) -> DiLoCo:
+        """Set up DiLoCo or LocalSGD, where each group trains alone between two averages."""
+        submodule = self.model_parts[0].get_submodule
+        named_fragments = [
+            torch.nn.ModuleList(map(submodule, names))
+            for names in config.module_fqns_per_model_fragment
+        ]
+        diloco = DiLoCo(
+            self._manager,
+            torch.nn.ModuleList(self.model_parts),
+            self.optimizers,
+            sync_every=config.sync_steps,
+            outer_optimizer=nesterov if config.semi_sync_method == "diloco" else plain_average,
+            fragments=named_fragments or config.num_fragments,
+            delay=config.fragment_sync_delay,
+            alpha=config.fragment_update_alpha,
+        )
+        checkpoint_interval = config.checkpoint.interval if config.checkpoint.enable else 0
+        if config.training.steps % diloco.interval or checkpoint_interval % diloco.interval:
+            raise ConfigError(
+                f"the groups average after every {diloco.interval} steps: "
+                "training.steps and checkpoint.interval must be multiples of that"
+            )
+        if config.checkpoint.enable:
+            # Add the momentum of DiLoCo's outer optimizer to the checkpoints. Its state is created
+            # now, so that there are tensors to read a checkpoint into.
+            outer = diloco.outer_optimizer
+            checkpoint_utils = importlib.import_module("torchtitan.components.checkpoint_utils")
+            checkpoint_utils.init_optim_state(outer)
+            self.checkpointer.states["outer_optimizer"] = types.SimpleNamespace(
+                state_dict=lambda: {
+                    str(index): state["momentum_buffer"]
+                    for index, state in enumerate(outer.state.values())
+                },
+                # A checkpoint is read straight into those tensors, so nothing is left to load.
+                load_state_dict=lambda _: None,
+            )
+        self._manager.register("schedulers", self.lr_schedulers)
+        self.optimizers = types.SimpleNamespace(
+            step=self._step_diloco, zero_grad=self.optimizers.zero_grad
+        )
+        # DiLoCo averages no gradients, so use the trainer's own method in place of ours.
+        self.forward_backward_step = super().forward_backward_step  # type: ignore[method-assign]
+        return diloco
+
+    def _build_metrics(self, config: Any, has_quantization: bool = False, **arguments: Any) -> Any:
+        """Build the metrics processor such that only the first group logs to TensorBoard or W&B."""
+        quiet = dataclasses.replace(config, enable_tensorboard=False, enable_wandb=False)
+        processor = quiet.build(has_quantization=has_quantization, **arguments)
+        open_logger = functools.partial(processor._build_metric_logger, config=config, **arguments)
+        processor.logger = _FirstGroupLogger(lambda: self.is_first, open_logger)
+        return processor
+
+    def _build_profiler(self, config: Any, **arguments: Any) -> Any:
+        """Build the trainer's profiler, with a folder of its own for each group."""
+        # `rank_name` has the form GROUP/RANK.
+        group = engine_of(self._manager).rank_name.partition("/")[0]
+        return config.build(leaf_folder=f"group_{group}", **arguments)
+
+    # ---- training
+
+    def train(self) -> None:
+        # `_join` enters the Manager on this stack, so the group leaves the job when training ends.
+        with contextlib.ExitStack() as self._exit_stack:
+            super().train()
+
+    def _join(self, step: int = _NOT_SET) -> None:
+        """Join the job. The trainer calls this in place of loading a checkpoint.
+
+        If the job is running already, this group takes the state over from a member. If the job
+        begins with this group, the Manager calls `load` to read the newest checkpoint.
+        """
+        newest = self.newest()
+        if newest is None:
+            # There is nothing to resume from, but `checkpoint.initial_load_path` may name weights.
+            self._original_load(step)
+        elif newest * self._steps_per_commit >= self.config.training.steps:
+            # The job has finished before, so there is nothing to join.
+            self.step = newest * self._steps_per_commit
+            return
+        self._exit_stack.enter_context(self._manager)
+        self._manager.start_step()
+        self.is_first = self._manager.participating_rank() == 0
+        self.step = self._steps_made()
+
+    def _steps_made(self) -> int:
+        """Return how many steps the job has made, as the trainer counts steps."""
+        committed = self._manager.current_step() * self._steps_per_commit
+        since_last_average = self._diloco.inner_steps if self._diloco else 0
+        return committed + since_last_average
+
+    def _step_diloco(self) -> None:
+        """Make a step of DiLoCo. The trainer calls this in place of its optimizers' `step`."""
+        assert self._diloco is not None
+        average = self._diloco.step()
+        if average is not None and not average.committed:
+            # The average has aborted, so `train_step` repeats the steps since the last committed
+            # average. Rewind the schedulers by as many steps.
+            scheduler_steps = self.lr_schedulers.state_dict()["last_epoch"]
+            self.lr_schedulers.load_state_dict(
+                {"last_epoch": scheduler_steps - self._steps_per_commit}
+            )
+
+    def train_step(self, data_iterator: Iterator[Any]) -> None:
+        """Make steps until the job has really reached `self.step`.
+
+        The trainer increments `self.step` before this call, and does not know that a step can
+        abort. So an aborted step is repeated here.
+        """
+        target_step = self.step
+        while self._steps_made() < target_step:
+            self._passes_in_step = 0
+            self.step = self._steps_made() + 1
+            super().train_step(data_iterator)
+        self.step = self._steps_made()
+
+    def forward_backward_step(
+        self, *, global_valid_tokens: torch.Tensor, **batch: Any
+    ) -> torch.Tensor:
+        """Make one forward and backward pass. A step's last pass averages the gradients.
+
+        The loss is divided by the groups' mean token count, so that each token has equal weight.
+        """
+        if not self._passes_in_step:
+            self._mean_tokens = global_valid_tokens.float()
+            self._manager.allreduce(self._mean_tokens).wait()
+        self._passes_in_step += 1
+        is_last = self._passes_in_step == self.gradient_accumulation_steps
+        is_pipeline = self.parallel_dims.pp_enabled
+        with contextlib.ExitStack() as no_sync_stack:
+            if is_pipeline or not is_last:
+                for part in self._wrapped_parts:
+                    no_sync_stack.enter_context(part.no_sync())
+            loss: torch.Tensor = super().forward_backward_step(
+                global_valid_tokens=self._mean_tokens, **batch
+            )
+        if is_pipeline and is_last:
+            # All passes of a pipeline ran under `no_sync`, so average their gradients now.
+            engine_of(self._manager).end_batches()
+        return loss
+
+    # ---- checkpoints: the trainer decides when one is written, and the first group writes it
+
+    def _step_to_resume_from(self) -> int:
+        """Return the trainer's step to resume from, or a negative number if there is none."""
+        requested_step = self.config.checkpoint.load_step
+        wants_newest = requested_step < 0 and self.checkpointer.enable
+        return int(self.checkpointer._find_load_step() if wants_newest else requested_step)
+
+    def newest(self) -> int | None:
+        """Return the checkpoint to resume from, as a step of the Manager, or None."""
+        step = self._step_to_resume_from()
+        return None if step < 0 else step // self._steps_per_commit
+
+    def load(self, step: int, own: Mapping[str, object]) -> None:  # noqa: ARG002
+        self._original_load(self._step_to_resume_from())
+
+    def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:  # noqa: ARG002
+        self._committed_step = step * self._steps_per_commit
+        self.is_first = is_first
+
+    def _write_if_first(self, curr_step: int, last_step: bool = False) -> bool:
+        """Let the first group write a checkpoint if one is due. Return whether this group wrote."""
+        if not self._manager.is_running:
+            # torchtitan is writing a seed checkpoint. Such a run joins no job, so it always writes.
+            return self._write_if_due(curr_step, last_step)
+        if not self.is_first:
+            return False
+        with self._manager.section("checkpoint"):
+            return self._write_if_due(curr_step, last_step)
+
+    def _write_if_due(self, curr_step: int, last_step: bool) -> bool:
+        has_written = bool(self._original_save(curr_step, last_step))
+        if has_written:
+            self._saved_step = curr_step
+        return has_written
+
+    def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
+        """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
+
+        The trainer itself would write nothing then. `state` is None if no last checkpoint is
+        wanted, for example because other groups train on.
+        """
+        if (
+            state is not None
+            and self.is_first
+            and self.checkpointer.enable
+            and self._saved_step < self._committed_step
+        ):
+            # With this interval, a checkpoint is due at any step.
+            self.checkpointer.interval = 1
+            self._write_if_due(self._committed_step, last_step=False)
+        self.checkpointer.maybe_wait_for_saving()
+
+
+class _ConfigWithBuild:
+    """Stands for a part of torchtitan's configuration, and replaces only its `build` method."""
+
+    def __init__(self, config: Any, build: Callable[..., Any]) -> None:
+        self._config = config
+        self._build = build
+
+    def build(self, **arguments: Any) -> Any:
+        return self._build(self._config, **arguments)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._config, name)
+
+
+class _FirstGroupLogger:
+    """Replaces torchtitan's logger of metrics. It opens the real one when it first has to log."""
+
+    def __init__(self, is_first: Callable[[], bool], open_logger: Callable[[], Any]) -> None:
+        self._is_first = is_first
+        self._open_logger = open_logger
+        self._logger: Any = None
+
+    def log(self, metrics: dict[str, Any], step: int) -> None:
+        if self._is_first():
+            self._logger = self._logger or self._open_logger()
+            self._logger.log(metrics, step)
+
+    def close(self) -> None:
+        if self._logger is not None:
+            self._logger.close()

@@ -1,0 +1,39 @@
+"""Checks of single values, for the settings in config.py and for the arguments of public classes.
+
+Each check takes the `name` by which the user knows the value, such as an argument or a variable. It
+raises a ConfigError that has this name, the value, and what is allowed.
+"""
+
+import math
+
+from everstep.core.types import JOB_ID_CHARS_MAX
+from everstep.errors import ConfigError
+
+
+def check_duration(name: str, value: object) -> None:
+    """Raise ConfigError unless the value is a finite number of seconds above zero."""
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < math.inf:
+        raise ConfigError(f"{name}={value!r} is no duration: give seconds, a finite number above 0")
+
+
+def check_flag(name: str, value: object) -> None:
+    """Accept only True and False: the text "no" would count as true."""
+    if not isinstance(value, bool):
+        raise ConfigError(f"{name}={value!r} must be True or False")
+
+
+def check_count(name: str, value: object, lowest: int, highest: int) -> None:
+    if not isinstance(value, int) or isinstance(value, bool) or not lowest <= value <= highest:
+        raise ConfigError(f"{name}={value!r} must be a whole number from {lowest} to {highest}")
+
+
+def check_job_id(name: str, value: str) -> None:
+    check_name(f"{name} (EVERSTEP_JOB_ID)", value, JOB_ID_CHARS_MAX)
+
+
+def check_name(name: str, value: str, chars_max: int) -> None:
+    if not 0 < len(value) <= chars_max or not value.isprintable() or value != value.strip():
+        raise ConfigError(
+            f"{name}={value[:chars_max]!r} must have 1 to {chars_max} printable characters, and "
+            "must not begin or end with a space"
+        )

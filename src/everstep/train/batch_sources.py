@@ -1,0 +1,68 @@
+"""What DistributedSampler and ShardedLoader do alike: register, and hand out batches by step.
+
+Both are *sources* of samples. A script may have several, and the engine knows each by its name
+(engine/sample_sources.py). The job's state holds a source's position under that name.
+"""
+
+import contextlib
+import itertools
+from collections.abc import Callable, Generator, Iterator
+from typing import Any
+
+from everstep.engine.engine import Engine
+from everstep.engine.sample_sources import Samples
+from everstep.errors import ConfigError
+from everstep.train.manager import Manager, engine_of
+
+
+def add_source(manager: Manager, source: Any, name: str | None, kind: str) -> str:
+    """Make this sampler or loader a part of the job's state, and return the name that it has there.
+
+    The default name is `kind`, such as "sampler". Later sources of that kind also get a number.
+    """
+    # A script may pass any type. Without `object`, mypy would call the `raise` unreachable.
+    given: object = name
+    if not isinstance(given, str | None):
+        raise ConfigError(f"name={name!r} must be a string, such as 'unlabelled'")
+    engine = engine_of(manager)
+    name = name or engine.samples.name_for(kind)
+    engine.register(name, source.state_dict, source.load_state_dict)
+    engine.samples.add(name, source)
+    return name
+
+
+def check_not_replaced(engine: Engine, source: Samples, name: str) -> None:
+    """Raise ConfigError if a later source has been added under this source's name."""
+    if source not in engine.samples:
+        raise ConfigError(
+            f"a later sampler or loader has taken the name {name!r} from this one: give each a "
+            "name of its own, or none"
+        )
+
+
+def in_steps(
+    engine: Engine, batches: Generator[Any, None, None], wants_more: Callable[[int], bool]
+) -> Iterator[Iterator[Any]]:
+    """Yield an iterator over the batches of each step.
+
+    `wants_more(number)` returns whether a step that has `number` batches takes another.
+    """
+    # Close `batches` as soon as the script leaves its loop, even if it keeps a step's iterator.
+    with contextlib.closing(batches):
+        for first in batches:
+            yield _one_step(engine, itertools.chain([first], batches), wants_more)
+            # The step is still open if a GradScaler has skipped the update.
+            engine.skip_open_step()
+
+
+def _one_step(
+    engine: Engine, batches: Iterator[Any], wants_more: Callable[[int], bool]
+) -> Iterator[Any]:
+    for number, batch in enumerate(batches, start=1):
+        engine.step_so_far.batches_handed_out = number
+        # While this is True, `backward()` only accumulates gradients, as within `no_sync()`.
+        engine.step_so_far.has_more_batches = wants_more(number)
+        yield batch
+        if not engine.step_so_far.has_more_batches:
+            engine.end_batches()
+            return

@@ -1,0 +1,54 @@
+"""Says when a Checkpointer's next checkpoint is due: after a number of steps, or after a time.
+
+Every replica group keeps a schedule, though only one writes the checkpoints. So another group can
+go on with it when that one dies.
+"""
+
+import time
+
+from everstep.train.checkpoints.background import BackgroundSave
+
+# A warning is logged when a checkpoint that is due has waited this long for the previous one.
+WARN_OVERDUE_S = 10.0
+
+
+class Schedule:
+    """A checkpoint is due every `every_steps` steps and every `every_s` seconds, where given."""
+
+    def __init__(self, *, every_steps: int | None, every_s: float | None) -> None:
+        self._every_steps = every_steps
+        self._every_s = every_s
+        # When the last checkpoint was due, whoever wrote it.
+        self._last_due_at = time.monotonic()
+        # Since when a checkpoint has been due, or None while no checkpoint is due. A checkpoint
+        # stays due over several steps if the previous save still runs.
+        self._overdue_since: float | None = None
+
+    @property
+    def since_due_s(self) -> float:
+        """The seconds since the last checkpoint was due."""
+        return time.monotonic() - self._last_due_at
+
+    def take_over(self, since_due_s: float) -> None:
+        """Continue the schedule of the group or checkpoint whose state this group has loaded."""
+        self._last_due_at = time.monotonic() - since_due_s
+
+    def is_due(self, step: int, latest_save: BackgroundSave | None) -> bool:
+        """Return whether a save should begin after this committed step."""
+        by_steps = self._every_steps is not None and step % self._every_steps == 0
+        by_time = self._every_s is not None and self.since_due_s >= self._every_s
+        if self._overdue_since is None and (by_steps or by_time):
+            self._overdue_since = time.monotonic()
+        if self._overdue_since is None:
+            return False
+        # A checkpoint is due. But while the previous save runs, it is put off to a later step.
+        if latest_save is None or latest_save.is_over:
+            return True
+        if time.monotonic() - self._overdue_since >= WARN_OVERDUE_S:
+            latest_save.warn_late("the next one is due, and waits for it")
+        return False
+
+    def begin_interval(self) -> None:
+        """Note that the checkpoint that was due is taken now, by whichever group."""
+        self._overdue_since = None
+        self._last_due_at = time.monotonic()

@@ -1,0 +1,224 @@
+"""How far the job has come in a DistributedSampler's dataset, and how large its next step is.
+
+sampler.py commits each step here, and rank_blocks.py asks what this rank draws next. Every member
+commits the same steps, so the progress is equal on all of them.
+
+*Positions* number the samples of all epochs, and a *block* is the positions of one batch. A step
+deals its blocks out in turn to *slots*, one for each rank that draws samples (sample_stream.py).
+Without `global_batch_size` a step has one block for each slot.
+
+With `global_batch_size` the number of steps must not depend on failures. Suppose that it makes 16
+blocks a step, and one of four groups dies. The step commits with 12 blocks, so 4 blocks are *owed*.
+They are spread evenly over the epoch's end: each of its last four steps takes 17 blocks, of which
+one is an *extra* block. What is owed is only a number of samples. The dead group's own samples are
+drawn in the very next step.
+
+Samples that are missing from an epoch's final step are owed in the next epoch. Nothing can make up
+for the job's last step, so the sampler's `check` lets it commit only if no blocks are missing.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+from everstep.engine.header import Contribution, Contributions
+from everstep.train.sample_stream import SampleStream
+
+
+class Share(NamedTuple):
+    """This rank draws share `number` of the `total` shares of its group's samples.
+
+    Usually these are the rank's number and its group's size. Each share has a slot of its own.
+    """
+
+    number: int
+    total: int
+
+
+class SamplerProgress:
+    """The samples that the job has committed or owes, and the epoch that follows from them."""
+
+    def __init__(self, length: int, *, batch_size: int, global_batch_size: int | None) -> None:
+        # The number of samples in the dataset, and so in an epoch.
+        self.length = length
+        self.batch_size = batch_size
+        self.global_batch_size = global_batch_size
+
+        self.stream = SampleStream()
+        self._owed_samples = 0
+        # The members that made the last committed step. They keep their slots.
+        self.contributors: list[str] = []
+
+    def state_dict(self) -> dict[str, object]:
+        return {
+            "cursor": self.stream.cursor,
+            "holes": list(self.stream.holes),
+            "contributors": list(self.contributors),
+            "owed": self._owed_samples,
+            "length": self.length,
+        }
+
+    def load_state_dict(self, state: dict[str, Any], *, is_from_checkpoint: bool) -> None:
+        self.stream.cursor = state["cursor"]
+        self.stream.holes = list(state["holes"])
+        # Round down to whole blocks, since the state may have been saved with another batch size.
+        owed_blocks = state["owed"] // self.batch_size if self.global_batch_size else 0
+        self._owed_samples = owed_blocks * self.batch_size
+        # The members that made a checkpoint's last step are gone, and need no slot.
+        self.contributors = [] if is_from_checkpoint else list(state["contributors"])
+
+    # ---- epochs
+
+    @property
+    def epoch(self) -> int:
+        """The epoch that the job is in, counted from 0."""
+        return self._position // self.length
+
+    @property
+    def _position(self) -> int:
+        """The position that determines the job's epoch.
+
+        With `global_batch_size` it is the number of committed samples plus the owed ones. So a step
+        that lacks a failed member's samples raises it by as much as any other step.
+        """
+        if self.global_batch_size is None:
+            return self.stream.first_uncommitted
+        # The *holes* are the positions before the cursor that are not committed.
+        committed_samples = self.stream.cursor - len(self.stream.holes)
+        return committed_samples + self._owed_samples
+
+    def steps_left(self, epoch: int, step_samples: int) -> int:
+        """Count the steps of `step_samples` samples to the end of `epoch`, if nothing fails."""
+        samples_left = (epoch + 1) * self.length - self._position
+        return _divide_up(max(0, samples_left), step_samples)
+
+    def epoch_of_step(self, steps_ahead: int, step_blocks: int) -> int:
+        """Return the epoch of the step that comes `steps_ahead` steps after the step at hand.
+
+        The step's first position decides, so all members agree on where an epoch ends.
+        """
+        if self.global_batch_size is None:
+            first = self.stream.block(steps_ahead * step_blocks, self.batch_size)[0]
+        else:
+            first = self._position + steps_ahead * self.global_batch_size
+        return first // self.length
+
+    def may_be_last_step(self, epoch_count: int) -> bool:
+        """Return whether a job of `epoch_count` epochs may end with the step at hand.
+
+        0 means that the count is unknown, and then any epoch may be the last. Without
+        `global_batch_size` the last step needs no care, and the result is always False.
+        """
+        if self.global_batch_size is None:
+            return False
+        if self.steps_left(self.epoch, self.global_batch_size) > 1:
+            return False
+        if epoch_count == 0:
+            return True
+        return self._position + self.global_batch_size >= epoch_count * self.length
+
+    def skip_to(self, epoch: int) -> None:
+        """Skip the remaining samples of the epochs before `epoch`."""
+        if self.epoch < epoch:
+            self._owed_samples = 0
+            self.stream.skip_to(epoch * self.length)
+
+    # ---- the size of the step at hand
+
+    def step_blocks(self, slots: int, share: Share) -> int:
+        """Return the number of blocks that all slots take together."""
+        return self.usual_blocks(slots) + self._extra_blocks(share)
+
+    def usual_blocks(self, slots: int) -> int:
+        """Return the number of blocks in a step that takes no extra blocks."""
+        if self.global_batch_size is None:
+            return slots
+        return self.global_batch_size // self.batch_size
+
+    def _extra_blocks(self, share: Share) -> int:
+        """Return how many of the owed blocks the step at hand takes.
+
+        It is a multiple of a group's ranks, since all ranks of a group must draw equally often.
+        """
+        if not self._owed_samples:
+            return 0
+        assert self.global_batch_size is not None
+        steps_left = self.steps_left(self.epoch, self.global_batch_size)
+        # This rounds down, which leaves the remainder to the epoch's last steps.
+        return self.owed_blocks_per_rank(share) // steps_left * share.total
+
+    def owed_blocks_per_rank(self, share: Share) -> int:
+        return self._owed_samples // self.batch_size // share.total
+
+    # ---- what the members have drawn
+    #
+    # `contributions` says what one rank of each group has drawn. A contribution's `slots` is 0 if
+    # that rank has drawn nothing. In the usual step, all slots are filled in order and all members
+    # have drawn equally often. Then `common` returns one contribution that stands for all.
+
+    def blocks_of(self, contributions: Contributions, share: Share) -> Iterable[int]:
+        """Return the numbers of all blocks that any rank has trained on in this step.
+
+        All ranks of a group have drawn equally often, which the group has checked before it voted.
+        """
+        common = contributions.common(share.total)
+        if common is not None:
+            return range(common.draws * common.slots)
+        return [
+            block_number(draw, slot, drawn.slots, self.step_blocks(drawn.slots, share))
+            for drawn in contributions.values()
+            if drawn.slots
+            for draw in range(drawn.draws)
+            for slot in _slots_of_group(drawn, share)
+        ]
+
+    def missing_blocks(self, contributions: Contributions, share: Share) -> int:
+        """Count the blocks of this step whose slots nobody has filled."""
+        if contributions.common(share.total) is not None:
+            return 0
+        drawing = [drawn for drawn in contributions.values() if drawn.slots]
+        if not drawing:
+            return 0
+        slots = drawing[0].slots
+        filled = {slot for drawn in drawing for slot in _slots_of_group(drawn, share)}
+        blocks = self.step_blocks(slots, share)
+        unfilled = (slot for slot in range(slots) if slot not in filled)
+        return sum(blocks_for_slot(slot, slots, blocks) for slot in unfilled)
+
+    def commit(self, numbers: Sequence[int], contributions: Contributions, share: Share) -> None:
+        """Move on past a committed step. `numbers` are its blocks, as `blocks_of` returns them."""
+        # The step's size depends on `stream`, so the owed samples are updated first.
+        if numbers and self.global_batch_size is not None:
+            # The step owes the blocks that it lacked, and has paid back its extra blocks.
+            change = self.missing_blocks(contributions, share) - self._extra_blocks(share)
+            self._owed_samples = max(0, self._owed_samples + change * self.batch_size)
+        self.stream.commit(numbers, self.batch_size)
+        self.contributors = [str(member) for member in contributions]
+
+
+def blocks_for_slot(slot: int, slots: int, step_blocks: int) -> int:
+    """Return how many of a step's blocks this slot gets when they are dealt out in turn."""
+    return len(range(slot, step_blocks, slots))
+
+
+def block_number(draw: int, slot: int, slots: int, step_blocks: int) -> int:
+    """Return the number of the block that the rank in `slot` gets in this draw.
+
+    With 8 blocks a step and 3 slots, slot 1 gets the blocks 1, 4 and 7 in its draws 0 to 2. Its
+    draw 3 is the first of the next step, and gets block 8 + 1.
+    """
+    step, draw_in_step = divmod(draw, blocks_for_slot(slot, slots, step_blocks))
+    return step * step_blocks + draw_in_step * slots + slot
+
+
+def _slots_of_group(drawn: Contribution, share: Share) -> range:
+    """Return the slots of all ranks in the group that `drawn` comes from.
+
+    `share` is this rank's, and the rank that has sent `drawn` has the same share in its own group.
+    A group's slots are consecutive: if share 1 of 4 has slot 9, the group has the slots 8 to 11.
+    """
+    first_slot = drawn.slot - share.number
+    return range(first_slot, first_slot + share.total)
+
+
+def _divide_up(dividend: int, divisor: int) -> int:
+    return -(-dividend // divisor)
