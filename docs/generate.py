@@ -20,7 +20,7 @@ from everstep import cli, exit_codes
 from everstep.commands import declaration
 from everstep.commands.job_options import JOB_OPTIONS
 from everstep.core import messages, types
-from everstep.core.lighthouse import agents, lighthouse_state
+from everstep.core.lighthouse import agents, roster, worker_book
 from everstep.core.lighthouse.decision import resolve
 from everstep.core.member import replica
 from everstep.core.member.replica_state import TRANSITIONS, Transition
@@ -334,7 +334,7 @@ def _limits() -> Iterator[str]:
         (retries, "RETRY_MAX_S", "between a member's tries to connect again"),
         (replica, "FAILED_AGAIN_S", "until a failure that nobody reacted to is reported again"),
         (
-            lighthouse_state,
+            roster,
             "LISTS_KNOWN_MAX",
             "member lists that the lighthouse counts on a member to keep",
         ),
@@ -342,7 +342,7 @@ def _limits() -> Iterator[str]:
         (agents, "WORKERS_MAX", "workers of one agent"),
         (nodes, "ENDED_KEPT_MAX", "workers whose end a node says again on a new link"),
         (
-            agents,
+            worker_book,
             "KEPT_MAX",
             "workers of a job that have ended, or are to end, that the lighthouse knows",
         ),

@@ -8,6 +8,7 @@ Idea: etcd raft's data-driven tests.
 import dataclasses
 from collections.abc import Callable
 
+from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
     Event,
@@ -15,7 +16,6 @@ from everstep.core.lighthouse.lighthouse import (
     LinkMessage,
     StartNewHistory,
 )
-from everstep.core.lighthouse.lighthouse_state import JobConfig
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import (
     AskToLeave,

@@ -9,11 +9,16 @@ from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.agents import Agents
 from everstep.core.lighthouse.broken_paths import BrokenPaths
 from everstep.core.lighthouse.decision import RoundView, Won, count_round
+from everstep.core.lighthouse.drains import Drains
+from everstep.core.lighthouse.failure_rounds import FailureRounds
 from everstep.core.lighthouse.founding import Founding
+from everstep.core.lighthouse.job_config import JobConfig
+from everstep.core.lighthouse.job_end import JobEnd
 from everstep.core.lighthouse.lighthouse import Event, LighthouseMachine, LinkMessage
-from everstep.core.lighthouse.lighthouse_state import JobConfig, Peer
-from everstep.core.lighthouse.reconfiguration import Reconfigurer
+from everstep.core.lighthouse.proposals import Proposer
+from everstep.core.lighthouse.roster import Peer
 from everstep.core.lighthouse.strangers import Strangers
+from everstep.core.lighthouse.stuck_members import StuckMembers
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import (
     Ballot,
@@ -215,7 +220,8 @@ class GoesOnFromTheFewest(Replica):
 class SabotagedLighthouse(LighthouseMachine):
     """The lighthouse with other parts."""
 
-    changes_type: type[Reconfigurer] = Reconfigurer
+    changes_type: type[FailureRounds] = FailureRounds
+    proposer_type: type[Proposer] = Proposer
     admission_type: type[Admission] = Admission
     founding_type: type[Founding] = Founding
     strangers_type: type[Strangers] = Strangers
@@ -230,13 +236,19 @@ class SabotagedLighthouse(LighthouseMachine):
     ) -> None:
         super().__init__(config, record, is_journal_damaged=is_journal_damaged)
         self._state.paths = self.paths_type(config.path_pause_s)
-        self._reconfigurer = self.changes_type(self._state)
+        self._proposer = self.proposer_type(self._state)
+        self._rounds = self.changes_type(self._state, self._proposer)
         self._founding = self.founding_type(self._state)
-        self._strangers = self.strangers_type(self._state, self._reconfigurer)
+        self._strangers = self.strangers_type(self._state, self._rivals)
         self._admission = self.admission_type(
-            self._state, self._reconfigurer, self._workers, self._strangers
+            self._state, self._rounds, self._proposer, self._workers, self._strangers
         )
-        self._agents = Agents(self._state, self._reconfigurer, self._workers, self._judge_progress)
+        self._stuck = StuckMembers(self._state, self._rounds, self._proposer)
+        self._agents = Agents(
+            self._state, self._rounds, self._workers, self._stuck, self._incidents
+        )
+        self._drains = Drains(self._state, self._rounds, self._proposer)
+        self._end = JobEnd(self._state, self._founding, self._workers)
 
 
 class KeepsNoJournal(LighthouseMachine):
@@ -298,7 +310,7 @@ class AbortsInsteadOfCommitting(ActsOtherwise):
     replaced, by = Action.COMMIT, Action.ABORT
 
 
-class _AbortsOnOneNo(Reconfigurer):
+class _AbortsOnOneNo(FailureRounds):
     def _grant(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
         assert self._state.round is not None
         said = [self._state.round.reports[member] for member in survivors]
@@ -337,7 +349,7 @@ class TakesEvictedBackAsSurvivors(SabotagedLighthouse):
     admission_type = _TakesEvictedBack
 
 
-class _DoesNotHoldBack(Reconfigurer):
+class _DoesNotHoldBack(FailureRounds):
     def try_grant(self, now: float) -> list[Effect]:
         state = self._state
         if state.round is None or state.current is None or state.round.unanswered:
@@ -363,7 +375,7 @@ class GrantsToLeaversAlone(SabotagedLighthouse):
     changes_type = _DoesNotHoldBack
 
 
-class _ProposesOnce(Reconfigurer):
+class _ProposesOnce(Proposer):
     def resend_proposal(self, member: object) -> list[Effect]:
         return []
 
@@ -371,7 +383,7 @@ class _ProposesOnce(Reconfigurer):
 class SendsAProposalOnlyOnce(SabotagedLighthouse):
     """G6 without the proposal for who comes back."""
 
-    changes_type = _ProposesOnce
+    proposer_type = _ProposesOnce
 
 
 class _SwitchesFoundersAgain(Admission):

@@ -5,9 +5,10 @@ import msgspec
 from everstep.core.branches import Branch
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.founding import Founding
+from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.lighthouse.lighthouse_state import JobConfig, Peer
-from everstep.core.lighthouse.reconfiguration import Reconfigurer
+from everstep.core.lighthouse.proposals import Proposer
+from everstep.core.lighthouse.roster import Peer
 from everstep.core.lighthouse.strangers import Strangers
 from everstep.core.messages import Effect, Hello, JournalRecord, Persist
 from everstep.core.types import QuorumId
@@ -104,7 +105,7 @@ class BeginsBesideTheMissed(SabotagedLighthouse):
     founding_type = _BeginsBesideTheMissed
 
 
-class _WritesOnlyTheProposal(Reconfigurer):
+class _WritesOnlyTheProposal(Proposer):
     def note_adoption(self, quorum_id: QuorumId, out: list[Effect]) -> bool:
         told: list[Effect] = []
         is_learned = super().note_adoption(quorum_id, told)
@@ -115,7 +116,7 @@ class _WritesOnlyTheProposal(Reconfigurer):
 class WritesOnlyTheProposal(SabotagedLighthouse):
     """G4: the record does not say that a quorum that grew has become real."""
 
-    changes_type = _WritesOnlyTheProposal
+    proposer_type = _WritesOnlyTheProposal
 
 
 class _JudgesBeforeItLearns(Admission):

@@ -2,8 +2,8 @@
 
 import pytest
 
+from everstep.core.lighthouse.failure_rounds import WEAK_EVIDENCE, FailureRounds
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.lighthouse.reconfiguration import WEAK_EVIDENCE, Reconfigurer
 from everstep.core.messages import Cause
 from tests.simulator.failovers import FailoverWorld
 from tests.simulator.process import Process
@@ -16,7 +16,7 @@ from tests.simulator.world import World
 SEED = 1
 
 
-class _LetsTheLastEvidenceCount(Reconfigurer):
+class _LetsTheLastEvidenceCount(FailureRounds):
     def _add_evidence(self, suspect, cause, now):
         self._revise_cause(suspect, cause)
         return []
@@ -31,7 +31,7 @@ class LetsTheLastEvidenceCount(SabotagedLighthouse):
     changes_type = _LetsTheLastEvidenceCount
 
 
-class _KeepsANewcomerWarmingUp(Reconfigurer):
+class _KeepsANewcomerWarmingUp(FailureRounds):
     def _revise_cause(self, suspect, cause):
         if cause is Cause.PROCESS_EXITED or self._state.suspects[suspect] in WEAK_EVIDENCE:
             self._state.suspects[suspect] = cause
@@ -43,7 +43,7 @@ class KeepsANewcomerWarmingUp(Lighthouse, SabotagedLighthouse):
     changes_type = _KeepsANewcomerWarmingUp
 
 
-class _TrustsAnAnswerOfTheDead(Reconfigurer):
+class _TrustsAnAnswerOfTheDead(FailureRounds):
     def _risks_evicting_last_holder(self, survivors):
         return False
 

@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
+from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.leaving import GRACE_S
 from everstep.core.lighthouse.lighthouse import DrainGroup, LighthouseMachine
-from everstep.core.lighthouse.lighthouse_state import JobConfig, Peer
-from everstep.core.messages import Effect, Heartbeat
 from tests.simulator.budgets import Faults
 from tests.simulator.process import Process
 from tests.simulator.schedules import LAN, at
@@ -44,19 +43,21 @@ class GoesOnWithoutIt(LighthouseMachine):
 class NeedsIt(GoesOnWithoutIt):
     """The group that hangs stays a member, as under `min_replicas`."""
 
-    def _can_go_on_without(self, newcomer: Peer) -> bool:
-        return False
+    def __init__(self, *args: Any, **more: Any) -> None:
+        super().__init__(*args, **more)
+        self._stuck._can_go_on_without = lambda newcomer: False
 
 
 class AwaitsAnyJoiner(GoesOnWithoutIt):
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        self._reconfigurer._expects_successor = lambda now: bool(self._joiners)
+        self._proposer.handover.expects_successor = lambda now: bool(self._joiners)
 
 
 class AwaitsAnyMember(NeedsIt):
-    def _judge_progress(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
-        return []
+    def __init__(self, *args: Any, **more: Any) -> None:
+        super().__init__(*args, **more)
+        self._stuck.judge = lambda peer, beat, now: []
 
 
 def ends_in_time(seed: int, lighthouse: type[LighthouseMachine], *, is_stop: bool) -> bool:

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.lighthouse.lighthouse_state import JobConfig, Peer
 from tests.simulator.budgets import Faults
 from tests.simulator.process import Process
 from tests.simulator.schedules import LAN, at
@@ -53,8 +53,9 @@ class Lighthouse(LighthouseMachine):
 
 
 class WaitsForNewcomers(Lighthouse):
-    def _can_go_on_without(self, newcomer: Peer) -> bool:
-        return False
+    def __init__(self, *args: Any, **more: Any) -> None:
+        super().__init__(*args, **more)
+        self._stuck._can_go_on_without = lambda newcomer: False
 
 
 def steps_while_one_compiles(seed: int, lighthouse: type[LighthouseMachine]) -> int:

@@ -7,8 +7,8 @@ import pytest
 
 from everstep.core.lighthouse.founding import Founding
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.lighthouse.lighthouse_state import Peer
-from everstep.core.lighthouse.reconfiguration import Reconfigurer
+from everstep.core.lighthouse.proposals import Proposer
+from everstep.core.lighthouse.roster import Peer
 from everstep.core.member.replica_events import ReplicaConfig
 from everstep.core.types import Quorum
 from tests.simulator.checkers import Violation, Weights
@@ -45,13 +45,13 @@ class MixedWorld(World):
         super().joined(party, quorum)
 
 
-class _ProposesAnyRelease(Reconfigurer):
+class _ProposesAnyRelease(Proposer):
     def _runs_release(self, joiner: Peer, of_members: Any) -> bool:
         return True
 
 
 class ProposesAnyRelease(SabotagedLighthouse):
-    changes_type = _ProposesAnyRelease
+    proposer_type = _ProposesAnyRelease
 
 
 class _FoundsWithEverybody(Founding):

@@ -9,11 +9,15 @@ admitted (strangers.py), and that no other live process uses its replica_id.
 """
 
 from everstep.core.lighthouse import releases
-from everstep.core.lighthouse.agents import WorkerBook
+from everstep.core.lighthouse.eviction import tell_evicted
+from everstep.core.lighthouse.failure_rounds import FailureRounds
 from everstep.core.lighthouse.founding import JOB_FINISHED
-from everstep.core.lighthouse.lighthouse_state import JobState, Peer
-from everstep.core.lighthouse.reconfiguration import Reconfigurer
+from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.proposals import Proposer
+from everstep.core.lighthouse.roster import Peer
 from everstep.core.lighthouse.strangers import Strangers
+from everstep.core.lighthouse.suspects import clear_suspicion
+from everstep.core.lighthouse.worker_book import WorkerBook
 from everstep.core.messages import (
     Cause,
     Close,
@@ -47,7 +51,12 @@ class Admission:
     """Handles every Hello that lighthouse.py receives. Changes the shared JobState."""
 
     def __init__(
-        self, state: JobState, reconfigurer: Reconfigurer, workers: WorkerBook, strangers: Strangers
+        self,
+        state: JobState,
+        rounds: FailureRounds,
+        proposer: Proposer,
+        workers: WorkerBook,
+        strangers: Strangers,
     ) -> None:
         self._strangers = strangers
         self._state = state
@@ -55,7 +64,8 @@ class Admission:
         self._roster = state.roster
         self._joiners = state.joiners
         self._detector = state.detector
-        self._reconfigurer = reconfigurer
+        self._rounds = rounds
+        self._proposer = proposer
         self._workers = workers
         # A *contender* is a process that claims the replica_id of a connected process. This maps a
         # contender's nonce (the id of its process) to the time of its first Hello plus two
@@ -251,14 +261,12 @@ class Admission:
         for older in list(self._state.known_as(member.replica_id)):
             if older.incarnation < member.incarnation:
                 self._detector.forget(older)
-                out += self._reconfigurer.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
+                out += self._rounds.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
         # Warn the joiners that run another release of Everstep than the job. A joiner's Hello
         # concerns only that joiner. A member's Hello may be the first to show which release the job
         # runs, so it concerns all joiners.
         concerned = [member] if member in self._joiners else self._joiners
-        return (
-            out + releases.warn_kept_out(self._state, concerned) + self._reconfigurer.propose(now)
-        )
+        return out + releases.warn_kept_out(self._state, concerned) + self._proposer.propose(now)
 
     def _shorten_wait_for(self, gone: tuple[MemberId, ...], now: float) -> None:
         """Wait only briefly for the members that a Hello reports as failed.
@@ -281,11 +289,11 @@ class Admission:
         out: list[Effect] = []
         # This member may already train in a quorum that the journal lists only as a proposal. That
         # quorum then becomes the current one.
-        has_quorum_changed = self._reconfigurer.note_adoption(report.quorum_id, out)
+        has_quorum_changed = self._proposer.note_adoption(report.quorum_id, out)
         assert state.current is not None
         if not state.is_current(member):
             return self._evict_on_hello(peer)
-        out += self._reconfigurer.clear_suspicion(member, "it connected again")
+        out += clear_suspicion(self._state, member, "it connected again")
         # Bring the member up to date with what has happened while its link was down.
         if state.round is not None and peer.hello.round > state.round.id:
             # The member would ignore the open round, because it has answered a round with a higher
@@ -293,18 +301,16 @@ class Admission:
             # clock. So an earlier lighthouse whose clock was ahead may have issued higher ids.
             # `Strangers.judge` has just raised the epoch, so the member accepts a new round.
             why = f"{member} knows round {peer.hello.round}"
-            out += self._reconfigurer.open_round(
-                state.current_suspects(), Cause.OUT_OF_STEP, why, now
-            )
+            out += self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         elif state.round is not None:
             if has_quorum_changed:
-                out += self._reconfigurer.restate_round(now)
+                out += self._rounds.restate_round(now)
             else:
-                out += self._reconfigurer.notice_again(member)
+                out += self._rounds.notice_again(member)
         elif (
             report.is_unsettled or report.quorum_id != state.current.id or state.current_suspects()
         ):
-            out += self._reconfigurer.open_round(
+            out += self._rounds.open_round(
                 state.current_suspects(),
                 Cause.OUT_OF_STEP,
                 f"{member} reconnected out of step",
@@ -312,9 +318,9 @@ class Admission:
             )
         elif has_quorum_changed:
             # The adopted proposal may have added joiners, which have not been told to enter yet.
-            out += self._reconfigurer.switch_joiners()
+            out += self._proposer.switch_joiners()
         else:
-            out += self._reconfigurer.resend_proposal(member)
+            out += self._proposer.resend_proposal(member)
         return out
 
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
@@ -330,12 +336,12 @@ class Admission:
         if state.is_current(member):
             assert state.current is not None
             if state.round is not None:
-                return list(self._reconfigurer.notice_again(member))
+                return list(self._rounds.notice_again(member))
             if state.is_founding:
                 # In a history's first quorum, all copy the initial state of one member, the
                 # founder. If `member` is the founder and has missed its Switch, nobody holds the
                 # state. The answers to a round show whether anybody does.
-                return self._reconfigurer.open_round(
+                return self._rounds.open_round(
                     (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
                 )
             switch = Send(
@@ -343,7 +349,7 @@ class Admission:
             )
             # The Switch carries the quorum's member list, so add it to the set of known ones.
             peer.known_lists.add(state.current.id)
-            return [switch, *self._reconfigurer.resend_proposal(member)]
+            return [switch, *self._proposer.resend_proposal(member)]
         # A group has at most one joiner, so this process replaces an earlier one.
         older = self._last_joiner_of.get(member.replica_id)
         if older is not None:
@@ -370,4 +376,4 @@ class Admission:
         evicted = of_member(
             EventKind.MEMBER_EVICTED, peer.member, quorum=self._state.current, evidence=detail
         )
-        return [*self._reconfigurer.tell_evicted(peer.member, detail), evicted]
+        return [*tell_evicted(self._state, peer.member, detail), evicted]

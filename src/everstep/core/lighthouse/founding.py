@@ -10,7 +10,8 @@ rule G8 of docs/protocol.md.
 from collections.abc import Sequence
 
 from everstep.core.lighthouse import releases, way_out
-from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, Peer
+from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState
+from everstep.core.lighthouse.roster import Peer
 from everstep.core.messages import Cause, Effect, Log, Publish, Refused, Send, Switch, Waiting
 from everstep.core.status.events import EventKind, JobEvent, of_quorum
 from everstep.core.types import MemberId, OrderedSet, RefusalCode, genesis

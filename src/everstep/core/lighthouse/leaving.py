@@ -3,7 +3,7 @@
 The new group may compile for minutes, or hang. It can delay leavers in two ways:
 
 - It is a joiner, and the leavers are the last members. They stay in order to hand their state to
-  it, since the job would otherwise end (reconfiguration.py).
+  it, since the job would otherwise end (handover.py).
 - It is a member already. The leavers leave at a step boundary, and cannot reach the next one until
   the new group has finished its step.
 
@@ -13,8 +13,9 @@ exception is a member that is still fetching the state: see `judge_delay_of_leav
 
 import itertools
 
-from everstep.core.lighthouse.lighthouse_state import JobState, Peer
+from everstep.core.lighthouse.lighthouse_state import JobState
 from everstep.core.lighthouse.progress import STEPS_ENOUGH, Stuck
+from everstep.core.lighthouse.roster import Peer
 from everstep.core.messages import Activity, Cause
 
 # The Manager's default `drain_grace_s`. It is used for groups of release 0.2.0, which send none.

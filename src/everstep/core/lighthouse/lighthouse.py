@@ -5,22 +5,43 @@ opens a numbered *round*, collects the members' answers, and sends the survivors
 new quorum. It also proposes larger or smaller quorums. State that must survive a crash of the
 lighthouse is returned as a Persist effect, ahead of the messages that depend on that state.
 
-This file receives every event, and hands most of the work on: a Hello to admission.py, rounds and
-proposals to reconfiguration.py, the first quorum to founding.py, and agents' reports to agents.py.
+This file receives every event, and hands most of the work on:
+
+    admission.py       a Hello, the first message of a process
+    founding.py        the first quorum
+    failure_rounds.py  evidence of a failure, and the members' answers to a round
+    proposals.py       the next quorum, with joiners or without leavers
+    stuck_members.py   a heartbeat, which may show that a member keeps the others waiting
+    agents.py          what the nodes' agents report of the members' processes
+    drains.py          a request that a group leave
+    rivals.py          the operator's choice between several training states
+    job_end.py         the end of the job
+
+All these parts share one JobState (lighthouse_state.py), whose docstring explains its collections.
 """
 
 import msgspec
 
 from everstep.core.lighthouse import donors, leaving, way_out
 from everstep.core.lighthouse.admission import Admission
-from everstep.core.lighthouse.agents import Agents, WorkerBook
+from everstep.core.lighthouse.agents import Agents
+from everstep.core.lighthouse.drains import Drains
 from everstep.core.lighthouse.failure_detector import Doubt, Suspicion
-from everstep.core.lighthouse.founding import JOB_FINISHED, SIGNS_OF_DEATH, Founding
-from everstep.core.lighthouse.lighthouse_state import JobConfig, JobState, Peer
+from everstep.core.lighthouse.failure_rounds import FailureRounds
+from everstep.core.lighthouse.fencing import fence_left_out
+from everstep.core.lighthouse.founding import Founding
+from everstep.core.lighthouse.incidents import Incidents
+from everstep.core.lighthouse.job_config import JobConfig
+from everstep.core.lighthouse.job_end import JobEnd
+from everstep.core.lighthouse.lighthouse_state import JobState
 from everstep.core.lighthouse.pace import Pace, Stragglers
-from everstep.core.lighthouse.progress import ProgressJudge, is_busy_in_script
-from everstep.core.lighthouse.reconfiguration import Reconfigurer
+from everstep.core.lighthouse.progress import is_busy_in_script
+from everstep.core.lighthouse.proposals import Proposer
+from everstep.core.lighthouse.rivals import Rivals
+from everstep.core.lighthouse.roster import Peer
 from everstep.core.lighthouse.strangers import Strangers
+from everstep.core.lighthouse.stuck_members import StuckMembers
+from everstep.core.lighthouse.worker_book import WorkerBook
 from everstep.core.messages import (
     Activity,
     Adopted,
@@ -36,11 +57,8 @@ from everstep.core.messages import (
     Hello,
     JournalRecord,
     LinkClosed,
-    Log,
-    Probe,
     Publish,
     Ready,
-    Refused,
     Send,
     ToLighthouse,
 )
@@ -48,7 +66,8 @@ from everstep.core.rendezvous.node_messages import FromAgent
 from everstep.core.status.books import Books
 from everstep.core.status.events import EventKind, JobEvent, of_member
 from everstep.core.status.overview import RecoveryBook, overview
-from everstep.core.types import MemberId, OrderedSet, QuorumId, RefusalCode
+from everstep.core.status.waits import waits
+from everstep.core.types import MemberId, QuorumId
 
 
 class LinkMessage(msgspec.Struct, frozen=True):
@@ -82,14 +101,6 @@ class KeepState(msgspec.Struct, frozen=True):
 
 Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
 
-# When the last group is drained, it waits for another group to take over the state. The wait is its
-# `drain_grace_s` times this factor, because the other group has to start first.
-SUCCESSOR_WAIT_FACTOR = 3
-# A *reader* is a group that fetches a member's state before it says Hello (donors.py). While it
-# fetches, it repeats its AskDonor within this time.
-READER_TIMEOUT_S = 3.0
-ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")
-
 
 class LighthouseMachine:
     """The state machine of one job. The caller numbers the links and never reuses a number."""
@@ -107,31 +118,33 @@ class LighthouseMachine:
         self._roster = self._state.roster
         self._joiners = self._state.joiners
         self._detector = self._state.detector
-        self._progress = ProgressJudge(
-            timeout_s=config.stuck_timeout_s,
-            floor_s=config.stuck_floor_s,
-            initial_s=config.stuck_initial_s,
-        )
-        self._reconfigurer = Reconfigurer(self._state)
+        self._proposer = Proposer(self._state)
+        self._rounds = FailureRounds(self._state, self._proposer)
         self._founding = Founding(self._state)
+        self._workers = WorkerBook()
+        self._rivals = Rivals(self._state)
+        self._strangers = Strangers(self._state, self._rivals)
+        self._admission = Admission(
+            self._state, self._rounds, self._proposer, self._workers, self._strangers
+        )
+        self._stuck = StuckMembers(self._state, self._rounds, self._proposer)
+        self._incidents = Incidents(self._state, self._workers)
+        self._agents = Agents(
+            self._state, self._rounds, self._workers, self._stuck, self._incidents
+        )
+        self._drains = Drains(self._state, self._rounds, self._proposer)
+        self._end = JobEnd(self._state, self._founding, self._workers)
+        # These four only collect what people are shown of the job.
         self._pace = Pace()
         self._stragglers = Stragglers()
         self._recoveries = RecoveryBook()
         self._books = Books()
-        # Once every member has left or is gone, the job ends at this time unless one comes back.
-        self._ends_at: float | None = None
         # When the job waits for a missing group, people are advised how to give that group up. Just
         # after the lighthouse's start that would be premature, since the group may still connect.
         # So until this time they get the text way_out.JUST_BEGUN instead.
         self._advice_withheld_until: float | None = None
         # For each member, the quorum in which a peer has last blamed it for a failed collective.
         self._blamed_in: dict[MemberId, QuorumId] = {}
-        # Until this time, some reader may still be fetching a member's state (READER_TIMEOUT_S).
-        self._reader_expected_until = 0.0
-        self._workers = WorkerBook()
-        self._strangers = Strangers(self._state, self._reconfigurer)
-        self._admission = Admission(self._state, self._reconfigurer, self._workers, self._strangers)
-        self._agents = Agents(self._state, self._reconfigurer, self._workers, self._judge_progress)
 
     def start(self, now: float) -> list[Effect]:
         """Start serving the job, and persist the new epoch, which is part of every new quorum id.
@@ -166,9 +179,9 @@ class LighthouseMachine:
                     if member not in self._joiners:
                         self._detector.forget(member)
             case DrainGroup():
-                out += self._drain_group(event, now)
+                out += self._on_drain_group(event, now)
             case KeepState(replica_id):
-                out += self._strangers.keep(replica_id, now)
+                out += self._rivals.keep(replica_id, now)
         return out + self.tick(now)
 
     def tick(self, now: float) -> list[Effect]:
@@ -181,27 +194,26 @@ class LighthouseMachine:
             else:
                 out += self._on_timeout(finding, now)
         if self._state.round is not None and now >= self._state.round.deadline:
-            out += self._reconfigurer.give_up_waiting(now)
+            out += self._rounds.give_up_waiting(now)
         if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
             self._advice_withheld_until = None
             # If a round is open, `try_grant` tells the members again why it waits, now with advice.
             if self._last_reason_lacks_advice:
-                out += self._reconfigurer.try_grant(now)
-        propose_at = self._reconfigurer.next_deadline()
+                out += self._rounds.try_grant(now)
+        propose_at = self._proposer.next_deadline()
         is_proposal_due = propose_at is not None and now >= propose_at
         # A group that other members could not reach may join again when its pause has ended.
         if self._state.paths.end_pauses(now) or is_proposal_due:
-            out += self._reconfigurer.propose(now)
-        out += self._end_if_all_left(now)
+            out += self._proposer.propose(now)
+        out += self._end.end_if_all_left(now)
         self._strangers.stop_missing_outdated()
         out += self._founding.abandon_lost_history()
         out += self._founding.try_found(now)
         if self._state.round is None:
-            self._progress.keep_only(self._state.current)
-            # Ask the members that seem to be stuck for a heartbeat at once.
-            out += self._roster.send(Probe(), self._progress.ask(now))
+            out += self._stuck.probe(now)
         # To *fence* a member that a Grant has left out is to have its agent kill it.
-        return out + self._agents.fence_left_out() + self._agents.announce_failures()
+        out += fence_left_out(self._state, self._workers, self._incidents)
+        return out + self._incidents.announce_failures()
 
     def _on_timeout(self, suspicion: Suspicion[MemberId], now: float) -> list[Effect]:
         """Handle a member whose deadline has passed, using the most certain cause that is known."""
@@ -212,7 +224,7 @@ class LighthouseMachine:
             why = self._workers.why_ended(ended_peer.hello.workers)
             return self._agents.fail(ended_peer, why, now)
         cause = Cause.LEFT if has_said_goodbye else suspicion.cause
-        return self._reconfigurer.suspect(member, cause, suspicion.detail, now)
+        return self._rounds.suspect(member, cause, suspicion.detail, now)
 
     @property
     def _last_reason_lacks_advice(self) -> bool:
@@ -226,22 +238,24 @@ class LighthouseMachine:
         deadlines = [
             self._detector.next_deadline(),
             self._founding.next_deadline(),
-            self._ends_at,
+            self._end.next_deadline(),
             self._advice_withheld_until if self._last_reason_lacks_advice else None,
-            self._reconfigurer.next_deadline(),
+            self._proposer.next_deadline(),
             self._state.paths.next_deadline(),
-            round_.deadline if round_ is not None else self._progress.next_deadline(),
+            round_.deadline if round_ is not None else self._stuck.next_deadline(),
         ]
         return min((deadline for deadline in deadlines if deadline is not None), default=None)
 
+    # ---- a member's messages
+
     def _on_message(self, link: int, message: ToLighthouse, now: float) -> list[Effect]:
         if isinstance(message, Hello):
-            self._agents.note_hello(message.report.member.replica_id)
+            self._incidents.note_hello(message.report.member.replica_id)
             return self._admission.hello(link, message, now)
         if isinstance(message, AskDonor):
             donor = donors.donor_for(self._state, message)
             if donor.addresses:
-                self._reader_expected_until = now + READER_TIMEOUT_S
+                self._drains.note_reader(now)
             return [Send(donor, (link,))]
         peer = self._roster.on(link)
         if peer is None:
@@ -261,7 +275,7 @@ class LighthouseMachine:
                         return [Close(link, why)]
                     peer.holds_state = message.report.has_state
                     peer.is_away = message.report.is_away
-                    out += self._reconfigurer.ready(message.report, now)
+                    out += self._rounds.ready(message.report, now)
             case Adopted(quorum_id):
                 out += self._on_adopted(quorum_id, now)
             case Failed():
@@ -269,7 +283,7 @@ class LighthouseMachine:
             case Diverged():
                 out += self._on_diverged(peer, message, now)
             case Drain():
-                out += self._drain(peer.member, now, self._wait_for_reader_s(peer.member, now))
+                out += self._drains.drain_member(peer.member, now)
             case Goodbye():
                 out += self._on_goodbye(peer, message, now)
         return out
@@ -288,7 +302,7 @@ class LighthouseMachine:
         if beat.step > 0 and not beat.is_partial:
             peer.holds_state = True
         if has_become_ready and peer.member in self._joiners:
-            out += self._reconfigurer.propose(now)
+            out += self._proposer.propose(now)
         # The step of a member that is recovering says nothing about the job's pace.
         shows_pace = beat.activity is not Activity.RECOVERING and not beat.is_partial
         if shows_pace and state.current is not None and state.is_current(peer.member):
@@ -297,83 +311,26 @@ class LighthouseMachine:
             self._pace.heard(beat, now, groups=len(state.current.members))
             out += self._stragglers.heard(peer.member, beat, state.current, now)
         out += self._recoveries.heard(peer.member, beat.recovery)
-        out += self._judge_progress(peer, beat, now)
+        out += self._stuck.judge(peer, beat, now)
         return out
-
-    def _judge_progress(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
-        """Suspect the member if this heartbeat shows that it is stuck, or too slow to warm up."""
-        state = self._state
-        member = peer.member
-        if not state.is_current(member) or member in state.suspects:
-            self._progress.forget(member)
-            return self._clear_if_progressing(member, beat)
-        self._progress.beat(member, beat, now)
-        if state.round is not None:
-            return []
-        # There are three reasons to go on without a member: it hangs, its first steps keep the
-        # others from training, or its first steps keep the leavers from leaving.
-        stuck = self._progress.verdict(member, now)
-        if stuck is None:
-            stuck = self._progress.judge_newcomer(
-                member, now, lambda: self._can_go_on_without(peer)
-            )
-        if stuck is None:
-            stuck = leaving.judge_delay_of_leavers(
-                state, peer, is_stopped=self._reconfigurer.is_stopped
-            )
-            if stuck is not None:
-                self._reconfigurer.stop_awaiting_joiners()
-        if stuck is None:
-            return []
-        state.stuck[member] = stuck.cause
-        return self._reconfigurer.suspect(member, stuck.cause, stuck.detail, now)
-
-    def _can_go_on_without(self, newcomer: Peer) -> bool:
-        """Return whether enough members remain to commit without this one, which is warming up."""
-        members = self._state.current.member_ids if self._state.current is not None else ()
-        peers = [
-            peer
-            for peer in map(self._roster.of, members)
-            if peer is not None and peer is not newcomer and not peer.heartbeat.is_partial
-        ]
-        minimums = [self._config.min_replicas, *(peer.hello.min_replicas for peer in peers)]
-        return len(peers) >= max(minimums)
-
-    def _clear_if_progressing(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
-        """Clear the suspicion against a stuck member that makes progress again before the Grant.
-
-        The sign of progress is WAITING: the member has reached a collective or awaits a decision.
-        Leaving it out could lose the job's state, since it may be the only member that has it.
-        """
-        state = self._state
-        is_undecided = (
-            state.round is not None and state.is_current(member) and member in state.stuck
-        )
-        if not is_undecided or beat.activity is not Activity.WAITING:
-            return []
-        del state.stuck[member]
-        return [
-            *self._reconfigurer.clear_suspicion(member, "it moves on"),
-            *self._reconfigurer.notice_again(member),
-        ]
 
     def _on_adopted(self, quorum_id: QuorumId, now: float) -> list[Effect]:
         """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
         state = self._state
         out: list[Effect] = []
         # The call appends its effects to `out`, and returns whether the current quorum has changed.
-        if not self._reconfigurer.note_adoption(quorum_id, out):
+        if not self._proposer.note_adoption(quorum_id, out):
             return out
         assert state.current is not None
         if state.round is not None:
-            return out + self._reconfigurer.restate_round(now)
+            return out + self._rounds.restate_round(now)
         # A joiner of the proposal may have failed before the adoption. That opened no round, since
         # it was not a member then. Now it is one, and the others would wait for it.
         dead = state.current_suspects()
         if dead:
             cause = state.suspects[dead[0]]
-            return out + self._reconfigurer.open_round(dead, cause, "died while joining", now)
-        return out + self._reconfigurer.switch_joiners() + self._reconfigurer.propose(now)
+            return out + self._rounds.open_round(dead, cause, "died while joining", now)
+        return out + self._proposer.switch_joiners() + self._proposer.propose(now)
 
     def _on_failed(self, peer: Peer, message: Failed, now: float) -> list[Effect]:
         """Note the evidence of a failed collective, and open a round unless one is open."""
@@ -383,9 +340,7 @@ class LighthouseMachine:
         # With `steps_aside`, no collective has failed: a partial member wants to leave the quorum.
         # It will answer the round without state, and so the Grant leaves it out.
         if message.steps_aside and state.round is None:
-            return self._reconfigurer.open_round(
-                (peer.member,), Cause.WARMING_UP, message.detail, now
-            )
+            return self._rounds.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)
         if message.peer is not None:
             assert state.current is not None
             self._blamed_in[message.peer] = state.current.id
@@ -398,9 +353,7 @@ class LighthouseMachine:
         if state.round is not None:
             return []
         named = f" (peer {message.peer})" if message.peer else ""
-        return self._reconfigurer.open_round(
-            (), cause, f"{peer.member}: {message.detail}{named}", now
-        )
+        return self._rounds.open_round((), cause, f"{peer.member}: {message.detail}{named}", now)
 
     def _is_blamed(self, member: MemberId) -> bool:
         """Return whether a peer has blamed the member for a failure of the current quorum.
@@ -425,83 +378,10 @@ class LighthouseMachine:
         sender_deviates = message.is_odd
         if not sender_deviates or state.round is not None:
             return [event]
-        return [
-            event,
-            *self._reconfigurer.open_round((member,), Cause.DIVERGED, message.detail, now),
-        ]
-
-    def _drain_group(self, request: DrainGroup, now: float) -> list[Effect]:
-        """Ask a group to leave. If it is absent and may hold state, give it up as dead instead."""
-        state = self._state
-        name = request.replica_id
-        out: list[Effect] = []
-        if request.is_stop and any(map(state.is_current, state.known_as(name))):
-            self._reconfigurer.stop()
-        is_given_up = not request.is_stop and self.is_missed(name, now)
-        # If the group is in no quorum or proposal, there is no member to suspect.
-        if is_given_up and not state.known_as(name):
-            state.note_gone(name)
-            return [state.persist(), Log("group given up", {"group": name})]
-        for member in list(state.known_as(name)):
-            if is_given_up:
-                self._detector.forget(member)
-                why = "the operator says that it is gone"
-                out += self._reconfigurer.suspect(member, Cause.PROCESS_EXITED, why, now)
-                out += self._reconfigurer.try_grant(now)
-            elif request.is_stop:
-                # The whole job is to stop, so the last member must not wait for a successor.
-                out += self._drain(member, now, successor_wait_s=0.0)
-            else:
-                peer = self._roster.of(member)
-                grace_s = peer.hello.drain_grace_s if peer else 0.0
-                out += self._drain(member, now, SUCCESSOR_WAIT_FACTOR * grace_s)
-        return out
-
-    def _wait_for_reader_s(self, member: MemberId, now: float) -> float:
-        """Return how long a member that asks to leave waits for a reader's Hello.
-
-        Suppose that the last member asks to leave while a reader fetches its state. The reader's
-        next AskDonor then finds no donor, and the reader says Hello at once. The member waits for
-        that Hello, so that the reader can take over and the job does not end.
-
-        A member that is leaving already gets no further wait.
-        """
-        is_reader_expected = now < self._reader_expected_until
-        return READER_TIMEOUT_S if is_reader_expected and member not in self._state.leaving else 0.0
-
-    def _drain(self, member: MemberId, now: float, successor_wait_s: float = 0.0) -> list[Effect]:
-        """Have the member leave at a step boundary.
-
-        If it is the last one to leave, it waits `successor_wait_s` for a group to take over.
-        """
-        state = self._state
-        if not state.is_current(member):
-            # A waiting joiner leaves by itself. One that is just entering the quorum asks again.
-            return []
-        if member in state.leaving:
-            # A repeated request is ignored, unless it asks the member to leave without waiting.
-            return [] if successor_wait_s else self._cut_wait_short(now)
-        state.leaving.add(member)
-        assert state.current is not None
-        is_last = len(state.leaving) >= len(state.current.members)
-        self._reconfigurer.successor_deadline = (
-            now + successor_wait_s if is_last and successor_wait_s else None
-        )
-        event = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
-        # The operator asks only once, so the request must be in the journal. `propose` writes the
-        # journal itself. If an open round delays the proposal, the journal is written here.
-        return [event, *(self._reconfigurer.propose(now) or [state.persist()])]
-
-    def _cut_wait_short(self, now: float) -> list[Effect]:
-        """End a leaver's wait, because the job is being stopped or its node is being preempted."""
-        awaits_successor = self._reconfigurer.successor_deadline is not None
-        # A leaver may also wait for joiners. Only a stop of the job ends that wait.
-        if awaits_successor or self._reconfigurer.is_stopped:
-            self._reconfigurer.successor_deadline = None
-            return self._reconfigurer.propose(now)
-        return []
+        return [event, *self._rounds.open_round((member,), Cause.DIVERGED, message.detail, now)]
 
     def _on_goodbye(self, peer: Peer, message: Goodbye, now: float) -> list[Effect]:
+        """Note that a process leaves. A member stays in the quorum for now, as `departed`."""
         if message.is_failure:
             return self._agents.fail(peer, message.reason, now)
         state = self._state
@@ -522,7 +402,7 @@ class LighthouseMachine:
             )
             out.append(left)
         if peer.member not in state.known_members:
-            return out + self._reconfigurer.propose(now)
+            return out + self._proposer.propose(now)
         state.note_gone(peer.member.replica_id)
         state.departed[peer.member] = message.had_state
         # At the end of the training the others are about to leave as well, so no round opens for
@@ -534,107 +414,21 @@ class LighthouseMachine:
             self._detector.confirm(peer.member, now)
         return out
 
-    def _end_if_all_left(self, now: float) -> list[Effect]:
-        """End the job when every member has left, or has failed and not come back."""
-        if not self._has_everybody_gone():
-            self._ends_at = None
-            return []
-        # Members that have not said Goodbye may only have lost their links. They get time to come
-        # back and train on.
-        if self._reconfigurer.may_return():
-            self._ends_at = self._ends_at or now + self._config.return_timeout_s
-            if now < self._ends_at:
-                return []
-        return self._end_job(now)
+    # ---- other events
 
-    def _has_everybody_gone(self) -> bool:
-        """Return whether nobody remains to train, and at least one member has left on purpose."""
-        state = self._state
-        if state.current is None:
-            return False
-        if not state.current.members:
-            # The last members have all left at one step boundary.
-            return True
-        reports = state.round.reports if state.round is not None else ()
-        # Every member that is gone has departed, is a suspect, or has answered the round. So this
-        # sum is an upper bound. The exact test is at the end of this method.
-        gone_at_most = len(state.departed) + len(state.suspects) + len(reports)
-        if gone_at_most < len(state.current.members):
-            # Fast path: nearly every message gets here, so it must not iterate over the members.
-            return False
-        # At least one member must have said Goodbye while it held the state. If all holders have
-        # failed instead, the job has not ended, and founding.py decides how it goes on.
-        if not any(state.departed.values()):
-            return False
-        members = state.current.member_ids
-        is_finished = any(map(self._has_finished, members))
-        return all(
-            m in state.departed
-            or state.suspects.get(m) in SIGNS_OF_DEATH
-            or (is_finished and self._lacks_state(m))
-            for m in members
-        )
-
-    def _has_finished(self, member: MemberId) -> bool:
-        """Return whether the member has said Goodbye with the state, and was not asked to leave.
-
-        That is taken to mean that its script has reached the end of the training. `Ending.finished`
-        is stricter: it also needs the Goodbye to say so.
-        """
-        has_left_with_state = self._state.departed.get(member, False)
-        return has_left_with_state and member not in self._state.leaving
-
-    def _lacks_state(self, member: MemberId) -> bool:
-        """Return whether the member has answered the open round without state.
-
-        At the job's end this means that it joined with the last vote, and nobody was left to send
-        it the state.
-        """
-        report = self._state.round.reports.get(member) if self._state.round is not None else None
-        return report is not None and not report.has_state
-
-    def _end_job(self, now: float) -> list[Effect]:
-        state = self._state
-        self._ends_at = None
-        out: list[Effect] = []
-        members = state.current.member_ids if state.current is not None else ()
-        finishers = OrderedSet(m.replica_id for m in members if self._has_finished(m))
-        # Groups that finished before the others are not in `members`: a Grant has removed them.
-        earlier_finishers = state.ending.finished
-        # If none of the last members has finished, the job counts as stopped, and not as finished.
-        self._workers.job_ended([*finishers, *earlier_finishers] if finishers else (), now)
-        # The groups that still wait to get the state are refused, since the job is over. The
-        # exception is a joiner whose group has finished: its script trains a second time, so it
-        # stays a joiner, and waits for the other groups to begin again too.
-        all_finishers = {*finishers, *earlier_finishers}
-        waiting = [member for member in self._joiners if member.replica_id not in all_finishers]
-        waiting += [
-            member
-            for member in members
-            if member not in state.departed and self._lacks_state(member)
-        ]
-        out += self._roster.send(JOB_FINISHED if finishers else ENDED_MEANWHILE, waiting)
-        for member in state.known_members:
-            # A connected member stays watched, since it may still send messages.
-            if not self._roster.is_connected(member):
-                self._detector.forget(member)
-        for member in waiting:
-            self._joiners.discard(member)
-        ended_history = state.history
-        # The state of every quorum that this history has issued is obsolete now.
-        state.mark_obsolete(state.issued)
-        out += self._founding.forget_history(keep=tuple(self._joiners))
-        # `forget_history` has reset these two fields, but the journal must say which history ended.
-        state.history = ended_history
-        state.ended = True
-        return [
-            *out,
-            state.persist(),
-            Publish(JobEvent(kind=EventKind.JOB_ENDED, evidence="every member left")),
-        ]
+    def _on_drain_group(self, request: DrainGroup, now: float) -> list[Effect]:
+        group = request.replica_id
+        if request.is_stop:
+            return self._drains.stop_group(group, now)
+        if self.is_missed(group, now):
+            return self._drains.give_up_group(group, now)
+        return self._drains.drain_group(group, now)
 
     def _on_link_closed(self, link: int, detail: str, now: float) -> list[Effect]:
-        self._agents.link_closed(link)
+        """Give a member a short grace to connect again, and forget any other process at once."""
+        # The link may have been an agent's. For any other link, these two calls do nothing.
+        self._workers.agent_gone(link)
+        self._incidents.link_closed(link)
         peer = self._roster.disconnect(link)
         if peer is None:
             return []
@@ -658,7 +452,9 @@ class LighthouseMachine:
             return out
         # The process may have been a joiner for whose sake the last members have put off leaving.
         # They need not wait any longer.
-        return out + self._reconfigurer.propose(now)
+        return out + self._proposer.propose(now)
+
+    # ---- what the server asks, for the operator
 
     def members(self) -> list[str]:
         """Return the names of the groups that may hold state: first the quorum's, in rank order."""
@@ -679,14 +475,12 @@ class LighthouseMachine:
 
     def can_keep(self, group: str, now: float) -> bool:
         """Return whether KeepState of this group would do anything."""
-        return self._strangers.can_keep(group, now)
+        return self._rivals.can_keep(group, now)
 
     def status(self, now: float) -> dict[str, object]:
         """Return the quorum, the round, the peers and the job's waits, as plain JSON values."""
         state = self._state
-        config = self._config
-        rivals = self._strangers.rivals(now)
-        has_just_begun = way_out.has_just_begun(state, now)
+        rivals = self._rivals.states(now)
         return {
             **overview(state, self._roster, self._joiners, self._recoveries, now),
             "pace": self._pace.status(now),
@@ -695,33 +489,5 @@ class LighthouseMachine:
             # Always empty, and kept for programs that read it. Release 0.1.0 listed here the groups
             # that it kept out after repeated failures.
             "held": {},
-            "has_just_begun": has_just_begun,
-            "waits": way_out.JUST_BEGUN if has_just_begun else self._why_waiting(now),
-            "missed": [
-                {
-                    "group": group,
-                    "for_s": round(max(0.0, now - since), 3),
-                    "next": way_out.NOTHING_YET
-                    if has_just_begun
-                    else way_out.how_to_give_up(config, group),
-                }
-                for group, since in way_out.missed_groups(state, now).items()
-            ],
-            "strangers": [
-                {
-                    "group": group,
-                    "step": stranger.hello.report.step,
-                    "is_training": not stranger.hello.report.is_unsettled,
-                }
-                for group, stranger in state.strangers.items()
-                if stranger.is_here(now)
-            ],
-            "rivals": [msgspec.structs.asdict(rival) for rival in rivals],
-            "choice": way_out.choice(config, rivals) if rivals else "",
+            **waits(state, self._founding, rivals, now),
         }
-
-    def _why_waiting(self, now: float) -> str:
-        state = self._state
-        if state.round is not None:
-            return way_out.describe_missed(state, now) or state.round.why_undecided
-        return self._founding.why_nothing_begins(now) or self._founding.why_waiting

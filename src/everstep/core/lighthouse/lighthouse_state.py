@@ -1,14 +1,14 @@
-"""The state of one job at the lighthouse: its settings, its processes and its quorums.
+"""The state of one job at the lighthouse: its quorums, its members, and who holds state.
 
 All parts of the lighthouse's state machine share one JobState. `JobState.persist` builds the job's
-*record*, which is the part of this state that the journal stores.
+*record*, which is the part of this state that the journal stores. It also holds the job's settings
+(job_config.py) and its processes (roster.py).
 
 Where a group "holds state", that means the training state: the weights and all that goes with them.
 A *branch* is the quorums that one training state has gone through (core/branches.py).
 """
 
-import dataclasses
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 import msgspec
 
@@ -16,19 +16,9 @@ from everstep.core.branches import Branch, Gap, with_gap
 from everstep.core.lighthouse.broken_paths import BrokenPaths
 from everstep.core.lighthouse.ending import Ending
 from everstep.core.lighthouse.failure_detector import FailureDetector
-from everstep.core.messages import (
-    Cause,
-    Effect,
-    Heartbeat,
-    Hello,
-    JournalRecord,
-    MembersChange,
-    Persist,
-    Send,
-    ToMember,
-    full_list,
-    members_diff,
-)
+from everstep.core.lighthouse.job_config import JobConfig
+from everstep.core.lighthouse.roster import Peer, Roster
+from everstep.core.messages import Cause, Effect, Hello, JournalRecord, Persist
 from everstep.core.types import (
     BoundedDict,
     BoundedSet,
@@ -42,9 +32,6 @@ from everstep.core.types import (
     in_rank_order,
 )
 
-# A quorum's member list is sent as the difference from an earlier list, if the receiver has that
-# one. The lighthouse assumes that a member remembers this many lists. Members keep more.
-LISTS_KNOWN_MAX = 8
 STUCK_KEPT_MAX = 1000
 # The journal reserves this many incarnations at a time, so that a group's start costs no write.
 INCARNATIONS_RESERVED = 1000
@@ -54,180 +41,6 @@ GONE_KEPT_MAX = 100_000
 STRANGER_TIMEOUT_S = 6.0
 # These causes prove that a member has stopped training, since it or its agent has reported that.
 KNOWN_DEAD = (Cause.PROCESS_EXITED, Cause.LEFT)
-
-
-class Peer(msgspec.Struct):
-    """One process that said Hello. `link` is None while it is disconnected."""
-
-    member: MemberId
-    hello: Hello
-    link: int | None
-    # The process has the member lists of these quorums, or they are on their way to it.
-    known_lists: BoundedSet[QuorumId] = msgspec.field(
-        default_factory=lambda: BoundedSet(LISTS_KNOWN_MAX)
-    )
-    heartbeat: Heartbeat = Heartbeat()
-    heard_at: float = 0.0
-    has_said_goodbye: bool = False
-    # The process has the training state, as its last Hello or Ready or a later heartbeat shows.
-    holds_state: bool = False
-    # The group has stepped aside as a partial member, and is not ready to join again.
-    # Such a group must not be proposed. Each Hello, Ready and heartbeat updates this flag.
-    is_away: bool = False
-    # The agents were asked whether these workers are alive (VouchFor), and have not confirmed it.
-    unvouched: OrderedSet[str] = msgspec.field(default_factory=OrderedSet)
-    # The explanation last sent to a joiner that is kept out for its Everstep release (releases.py).
-    kept_out_for: str = ""
-    # The job trained on while this joiner was kept out, so the joiner's checkpoint may be outdated.
-    may_be_outdated: bool = False
-
-    @property
-    def address(self) -> Member:
-        return Member(self.member, self.hello.store, self.hello.recovery)
-
-
-class Roster:
-    """The processes that said Hello, by member and by link.
-
-    A member list counts as known to a peer as soon as it is sent. Links deliver in order, so the
-    list arrives before any later message that refers to it.
-    """
-
-    def __init__(self) -> None:
-        self._by_member: dict[MemberId, Peer] = {}
-        self._by_link: dict[int, Peer] = {}
-        # These are the connected peers, by replica_id.
-        self.groups: dict[str, Peer] = {}
-        self._by_worker: dict[str, Peer] = {}
-
-    def add(self, peer: Peer) -> None:
-        self._by_member[peer.member] = peer
-        # A worker that has no agent has the name "", and is left out.
-        self._by_worker.update(dict.fromkeys(filter(None, peer.hello.workers), peer))
-        if peer.link is not None:
-            self._by_link[peer.link] = peer
-            self.groups[peer.member.replica_id] = peer
-
-    def disconnect(self, link: int) -> Peer | None:
-        peer = self._by_link.pop(link, None)
-        if peer is not None:
-            peer.link = None
-            peer.known_lists.clear()
-            if self.groups.get(peer.member.replica_id) is peer:
-                del self.groups[peer.member.replica_id]
-        return peer
-
-    def forget(self, member: MemberId) -> None:
-        peer = self._by_member.pop(member, None)
-        if peer is None:
-            return
-        for worker in peer.hello.workers:
-            if self._by_worker.get(worker) is peer:
-                del self._by_worker[worker]
-        if peer.link is not None:
-            self.disconnect(peer.link)
-
-    def of(self, member: MemberId) -> Peer | None:
-        return self._by_member.get(member)
-
-    def on(self, link: int) -> Peer | None:
-        return self._by_link.get(link)
-
-    def peers(self) -> Iterable[Peer]:
-        return self._by_member.values()
-
-    def running_as(self, worker: str) -> Peer | None:
-        """Return the latest peer that named this worker as its own."""
-        return self._by_worker.get(worker)
-
-    def is_replaced(self, member: MemberId) -> bool:
-        """Return whether a newer process of the member's replica group is connected."""
-        peer = self.groups.get(member.replica_id)
-        return peer is not None and peer.member.incarnation > member.incarnation
-
-    def is_connected(self, member: MemberId) -> bool:
-        peer = self._by_member.get(member)
-        return peer is not None and peer.link is not None
-
-    def links_of(self, members: Iterable[MemberId]) -> tuple[int, ...]:
-        peers = map(self._by_member.get, members)
-        return tuple(peer.link for peer in peers if peer is not None and peer.link is not None)
-
-    def send(self, message: ToMember, members: Iterable[MemberId]) -> list[Send]:
-        """Return one Send for all connected `members`, so that the message is encoded only once."""
-        links = self.links_of(members)
-        return [Send(message, links)] if links else []
-
-    def unaware_of(self, quorum: Quorum) -> list[MemberId]:
-        """Return the connected members of this quorum that were not sent its member list."""
-        peers = (self._by_member.get(member) for member in quorum.member_ids)
-        return [
-            peer.member
-            for peer in peers
-            if peer and peer.link is not None and quorum.id not in peer.known_lists
-        ]
-
-    def member_lists_for(
-        self, new: Quorum, base: Quorum | None, members: Iterable[MemberId]
-    ) -> list[tuple[MembersChange, tuple[int, ...]]]:
-        """Return the member list of `new` for `members`, in at most two forms, each with its links.
-
-        Members that know `base` get the difference from it, and the others get the whole list. All
-        of them are marked as knowing `new`.
-        """
-        with_base: list[int] = []
-        without_base: list[int] = []
-        for peer in map(self._by_member.get, members):
-            if peer is not None and peer.link is not None:
-                if base is not None and base.id in peer.known_lists:
-                    with_base.append(peer.link)
-                else:
-                    without_base.append(peer.link)
-                peer.known_lists.add(new.id)
-        forms: list[tuple[MembersChange, tuple[int, ...]]] = []
-        if with_base and base is not None:
-            forms.append((members_diff(new, base), tuple(with_base)))
-        if without_base:
-            forms.append((full_list(new), tuple(without_base)))
-        return forms
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class JobConfig:
-    """The settings of one job at its lighthouse. Durations are in seconds."""
-
-    job_id: str
-    # A random id for the job's record. It is used only if the journal has no record yet.
-    lighthouse: str
-    # A random prefix for the names of new histories.
-    history: str
-    # This lighthouse's address, as it appears in the commands suggested to the operator.
-    address: str = ""
-    # The Unix time at which `now` was 0. It converts `now` to the time of day in messages.
-    unix_time_at_zero: float = 0.0
-    min_replicas: int = 1
-    join_timeout_s: float = 10.0
-    heartbeat_interval_s: float = 0.5
-    heartbeat_timeout_s: float = 2.0
-    link_grace_s: float = 0.02
-    leave_grace_s: float = 0.2
-    # How long a member may keep the others waiting (progress.py). With None the limit is learned.
-    stuck_timeout_s: float | None = None
-    stuck_floor_s: float = 10.0
-    stuck_initial_s: float = 300.0
-    # Two proposals are at least `proposal_pause_s * number of members` apart. Groups that arrive in
-    # between share the next proposal.
-    proposal_pause_s: float = 1e-4
-    # How long a member that cannot reach another is kept out the first time (broken_paths.py).
-    path_pause_s: float = 10.0
-    # The seconds since a fixed date, by the wall clock. A restarted lighthouse takes an epoch above
-    # this number, so that its ids are new even if its record is old or lost.
-    ids_above: int = 0
-    # After a restart of the lighthouse, members have this long to connect again.
-    return_timeout_s: float = 10.0
-    # The shorter timeout for a member that others report as gone. It must be at least the longest
-    # pause between a member's tries to reconnect.
-    gone_return_timeout_s: float = 2.5
 
 
 class OpenRound(msgspec.Struct):
@@ -359,7 +172,7 @@ class JobState:
         self.leaving = OrderedSet(m for m in record.leaving if self.is_current(m))
         # The value says whether the member held the state when it said Goodbye.
         self.departed: dict[MemberId, bool] = {}
-        # agents.py deals with these members, and then empties this dict.
+        # fencing.py deals with these members, and then empties this dict.
         self.left_out: dict[MemberId, Cause] = {}
         # A phrase for logs about the last Grant: "others went on after 40 ms, 0 steps lost".
         self.how_others_went_on = ""
@@ -510,6 +323,22 @@ class JobState:
         self.epoch = epoch
         self.seq = 0
 
+    def forget_quorums(self) -> None:
+        """Drop every quorum, and with it all membership."""
+        self.current = None
+        self.round = None
+        self.latest_proposal = None
+        self.is_founding = False
+        # The cache is reset, since a quorum that is adopted from another record may have the
+        # same id as the cached one.
+        self._cache_key = (None,)
+        self._cached_members = {}
+        self._cached_incarnations = {}
+        self.proposals.clear()
+        self.suspects.clear()
+        self.departed.clear()
+        self.leaving.clear()
+
     def adopt_branch(self, quorum: Quorum, branch: Branch) -> None:
         """Replace the record's quorums by the strangers' `quorum`, the last one of `branch`."""
         self.forget_quorums()
@@ -537,6 +366,16 @@ class JobState:
             if missed_branch is None or branch.continues(missed_branch):
                 self.stop_missing(name)
 
+    # ---- incarnations
+
+    def evict(self, member: MemberId) -> None:
+        """Bar this incarnation, and every earlier one of its group, from returning."""
+        name = member.replica_id
+        self.evicted[name] = max(member.incarnation, self.evicted.get(name, 0))
+
+    def is_evicted(self, member: MemberId) -> bool:
+        return member.incarnation <= self.evicted.get(member.replica_id, 0)
+
     def raise_incarnations(self, taken: int) -> None:
         """Make new incarnations exceed `taken`, and any that a lost record may have assigned."""
         floor = max(taken, self.config.ids_above * INCARNATIONS_RESERVED)
@@ -553,6 +392,8 @@ class JobState:
             self.incarnation_limit = self._last_incarnation - 1 + INCARNATIONS_RESERVED
             out.append(self.persist())
         return self._last_incarnation
+
+    # ---- the record
 
     def persist(self) -> Persist:
         """Return the effect that writes the present state to the journal."""
@@ -590,27 +431,3 @@ class JobState:
         """
         peer = self.roster.of(member)
         return peer.hello.workers if peer is not None else self._journaled_workers.get(member, ())
-
-    def forget_quorums(self) -> None:
-        """Drop every quorum, and with it all membership."""
-        self.current = None
-        self.round = None
-        self.latest_proposal = None
-        self.is_founding = False
-        # The cache is reset, since a quorum that is adopted from another record may have the
-        # same id as the cached one.
-        self._cache_key = (None,)
-        self._cached_members = {}
-        self._cached_incarnations = {}
-        self.proposals.clear()
-        self.suspects.clear()
-        self.departed.clear()
-        self.leaving.clear()
-
-    def evict(self, member: MemberId) -> None:
-        """Bar this incarnation, and every earlier one of its group, from returning."""
-        name = member.replica_id
-        self.evicted[name] = max(member.incarnation, self.evicted.get(name, 0))
-
-    def is_evicted(self, member: MemberId) -> bool:
-        return member.incarnation <= self.evicted.get(member.replica_id, 0)

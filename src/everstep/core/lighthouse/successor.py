@@ -27,7 +27,7 @@ class Successor(LighthouseMachine):
             # its member keeps the long wait.
             if workers and all(workers):
                 self._unconfirmed_workers |= dict.fromkeys(workers, member)
-                # If the member is evicted while in this set, agents.py takes its node for dead.
+                # If the member is evicted while in this set, incidents.py reports its node lost.
                 self._workers.agent_not_heard_from.add(member)
                 # Until agents report all its workers, the member gets only a short wait.
                 state.expect_back(member, now + self._config.heartbeat_timeout_s)

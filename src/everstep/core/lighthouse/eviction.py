@@ -1,0 +1,36 @@
+"""Evicts a member or a joiner, and tells its process why (rule G7 of docs/protocol.md).
+
+An *incarnation* is one start of a group, as the lighthouse numbers them. An evicted incarnation
+never returns. Its process may live on, and join again under the new one that the refusal names.
+The callers decide who is evicted, above all grant.py.
+"""
+
+from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.messages import Cause, Effect, Refused
+from everstep.core.status.events import EventKind, of_member
+from everstep.core.types import MemberId, RefusalCode
+
+
+def evict(state: JobState, member: MemberId, detail: str) -> list[Effect]:
+    """Publish the eviction as an event, and carry it out."""
+    return [
+        of_member(EventKind.MEMBER_EVICTED, member, evidence=detail),
+        *tell_evicted(state, member, detail),
+    ]
+
+
+def tell_evicted(state: JobState, member: MemberId, detail: str) -> list[Effect]:
+    """Evict this incarnation for good (rule G7), and tell its process if that is connected.
+
+    A stuck process ends. Any other one goes on under a new incarnation.
+    """
+    state.evict(member)
+    if not state.roster.is_connected(member):
+        return []
+    out: list[Effect] = []
+    if state.stuck.get(member) is Cause.STUCK:
+        refusal = Refused(RefusalCode.STUCK, "it stood still while the others waited", member)
+    else:
+        # `new_incarnation` may append a Persist to `out`, which must come before the refusal.
+        refusal = Refused(RefusalCode.EVICTED, detail, member, state.new_incarnation(out))
+    return [*out, *state.roster.send(refusal, [member])]

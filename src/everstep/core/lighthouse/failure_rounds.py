@@ -1,0 +1,325 @@
+"""Runs failure rounds, which replace the quorum after a failure in mid-step.
+
+1. Evidence of a failure opens a round. The lighthouse sends Notice, which *freezes* the members:
+   they abort their collectives and wait.
+2. It collects a Ready from each member. A member that seems to have failed is a *suspect*, and is
+   not waited for. A suspect that answers all the same is cleared (suspects.py).
+3. decision.py counts the answers, and grant.py sends Grant with the survivors' quorum.
+
+The *known* members are those of the current quorum and of all outstanding proposals (proposals.py).
+A member is *departed* if it has said Goodbye, but is still known.
+
+These are rules G1 to G3 of docs/protocol.md.
+"""
+
+from collections.abc import Iterable
+
+from everstep.core.lighthouse import way_out
+from everstep.core.lighthouse.decision import Lost, Pending, RoundView, Won, count_round
+from everstep.core.lighthouse.eviction import evict
+from everstep.core.lighthouse.founding import SIGNS_OF_DEATH
+from everstep.core.lighthouse.grant import abandon_founding, close_round
+from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, OpenRound
+from everstep.core.lighthouse.proposals import Proposer
+from everstep.core.lighthouse.suspects import clear_suspicion, may_return, note_suspect
+from everstep.core.messages import Cause, Effect, Log, Notice, Publish, Send, Waiting
+from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.types import NAMES_MAX, FailureRound, MemberId, OrderedSet, Report
+
+# A suspect with one of these causes may be alive, so any later evidence replaces the cause.
+WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)
+# A round never waits for a suspect with one of these causes. LINK_CLOSED is not among them, since a
+# closed link may open again.
+WILL_NOT_RETURN = (*KNOWN_DEAD, Cause.SUPERSEDED)
+NOBODY_HOLDS = "every group that held the state is dead; the next group to connect starts over"
+
+
+class FailureRounds:
+    """Acts on the evidence and the answers that the other parts of the lighthouse pass on.
+
+    It has no state of its own: the open round and the suspects are in the shared JobState.
+    """
+
+    def __init__(self, state: JobState, proposer: Proposer) -> None:
+        self._state = state
+        self._roster = state.roster
+        self._joiners = state.joiners
+        self._proposer = proposer
+
+    # ---- evidence of a failure (G1)
+
+    def suspect(self, member: MemberId, cause: Cause, detail: str, now: float) -> list[Effect]:
+        """Act on evidence that `member` has failed.
+
+        The suspicion may still be cleared, until a Grant leaves the member out.
+        """
+        state = self._state
+        self._joiners.discard(member)
+        if cause in KNOWN_DEAD and member in state.known_members:
+            # The group certainly holds no state now. The lighthouse notes such a group as *gone*,
+            # and does not wait for it.
+            state.note_gone(member.replica_id)
+        if member in state.suspects:
+            return self._add_evidence(member, cause, now)
+        # A joiner that is in no proposal yet can be evicted without a round.
+        if member not in state.known_members:
+            return evict(state, member, "contact was lost while it waited to join: " + detail)
+        out = note_suspect(state, member, cause, detail)
+        if not state.is_current(member):
+            # It is only in a proposal. The members have not adopted that yet, as far as is known.
+            out += evict(state, member, "suspected while joining: " + detail)
+        if state.round is not None:
+            state.round.reports.pop(member, None)
+            state.round.unanswered.discard(member)
+            if state.is_current(member):
+                # The suspect may be alive. If it answers this Notice in time, it is cleared.
+                out += self._notice([member], cause, detail)
+            out += self.try_grant(now)
+        elif state.is_current(member):
+            out += self.open_round((member,), cause, detail, now)
+        else:
+            out += self._proposer.propose(now)
+        return out
+
+    def _add_evidence(self, suspect: MemberId, cause: Cause, now: float) -> list[Effect]:
+        """Act on more evidence against a member that is a suspect already."""
+        state = self._state
+        self._revise_cause(suspect, cause)
+        # A round waits for a suspect only if all members have fallen silent together (see `ready`).
+        # Evidence that the suspect will not return ends that wait.
+        if state.round is None or suspect not in state.round.unanswered:
+            return []
+        if cause not in WILL_NOT_RETURN:
+            return []
+        del state.round.unanswered[suspect]
+        return self.try_grant(now)
+
+    def _revise_cause(self, suspect: MemberId, cause: Cause) -> None:
+        """Keep the stronger of a suspect's two causes (rule G1b).
+
+        Most evidence comes only once. Suppose that a member is suspected for its silence, and then
+        its agent reports its death. If that report were dropped, the member would still count as
+        possibly alive, and a job without other holders would wait for it without end.
+        """
+        earlier = self._state.suspects[suspect]
+        is_first_sign_of_death = cause in SIGNS_OF_DEATH and earlier not in SIGNS_OF_DEATH
+        if cause is Cause.PROCESS_EXITED or is_first_sign_of_death or earlier in WEAK_EVIDENCE:
+            self._state.suspects[suspect] = cause
+
+    # ---- the Notice and its answers (G1, G2)
+
+    def open_round(
+        self, victims: tuple[MemberId, ...], cause: Cause, detail: str, now: float
+    ) -> list[Effect]:
+        """Open a failure round, and send every known member the Notice that freezes it.
+
+        `victims` are only named in the Notice and in the event. They do not become suspects here.
+        """
+        state = self._state
+        assert state.current is not None
+        state.failures += 1
+        state.rounds_opened += 1
+        unanswered = OrderedSet(m for m in state.current.member_ids if m not in state.suspects)
+        state.round = OpenRound(
+            id=FailureRound(state.epoch, state.rounds_opened),
+            deadline=now + state.config.heartbeat_timeout_s,
+            opened_at=now,
+            unanswered=unanswered,
+        )
+        out: list[Effect] = [*self._notice(state.known_members, cause, detail, victims)]
+        opened = JobEvent(
+            kind=EventKind.ROUND_OPENED,
+            quorum_id=str(state.current.id),
+            round=str(state.round.id),
+            cause=cause,
+            evidence=detail,
+            left=tuple(map(str, victims[:NAMES_MAX])),
+        )
+        out.append(Publish(opened))
+        return out + self.try_grant(now)
+
+    def _notice(
+        self,
+        members: Iterable[MemberId],
+        cause: Cause,
+        detail: str,
+        victims: tuple[MemberId, ...] = (),
+    ) -> list[Send]:
+        assert self._state.round is not None
+        return self._roster.send(Notice(self._state.round.id, victims, cause, detail), members)
+
+    def notice_again(self, member: MemberId) -> list[Send]:
+        """Send the open round's Notice to a member that may have missed it."""
+        return self._notice([member], Cause.OUT_OF_STEP, "a round is open")
+
+    def ready(self, report: Report, now: float) -> list[Effect]:
+        """Note a member's answer to the open round.
+
+        The caller has checked that the answer has this round's id.
+        """
+        state = self._state
+        assert state.round is not None
+        out: list[Effect] = []
+        member = report.member
+        if member in state.stuck:
+            return []
+        # This must come before the member's suspicion is cleared, since it checks that every member
+        # is a suspect.
+        silent = self._others_if_all_silent(member)
+        if member in state.known_members:
+            out += clear_suspicion(state, member, "it answered the round")
+        state.round.reports[member] = report
+        # The answer may show that the members have adopted a proposal. The round then has to hear
+        # from the members of that quorum.
+        if (
+            report.has_state
+            and report.quorum_id is not None
+            and self._proposer.note_adoption(report.quorum_id, out)
+        ):
+            out += self._await_missing_answers()
+        state.round.unanswered.discard(member)
+        # After a network outage, the first member to answer must not get a Grant that evicts all
+        # the others. So the round waits another heartbeat timeout for them.
+        if silent:
+            state.round.unanswered.update(OrderedSet(silent))
+            state.round.deadline = now + state.config.heartbeat_timeout_s
+            fields: dict[str, object] = {"round": str(state.round.id), "members": len(silent)}
+            out.append(Log("all were silent; the others get as long to come back", fields))
+        return out + self.try_grant(now)
+
+    def give_up_waiting(self, now: float) -> list[Effect]:
+        """Suspect the members that have not answered, now that the round's deadline has passed."""
+        state = self._state
+        assert state.round is not None
+        state.round.deadline = now + state.config.heartbeat_timeout_s
+        out: list[Effect] = []
+        # After a restart of the lighthouse, members still get their full timeout to reconnect.
+        still_expected = OrderedSet(
+            m for m in state.round.unanswered if now < state.return_deadlines.get(m, now)
+        )
+        for member in [m for m in state.round.unanswered if m not in still_expected]:
+            if member in state.suspects:
+                self._revise_cause(member, Cause.NO_READY)
+                continue
+            timeout_s = state.config.heartbeat_timeout_s
+            why = f"no answer to round {state.round.id} within {timeout_s:g} s"
+            out += note_suspect(state, member, Cause.NO_READY, why)
+        state.round.unanswered = still_expected
+        return out + self.try_grant(now)
+
+    def restate_round(self, now: float) -> list[Effect]:
+        """Extend the open round to a newer quorum, which has turned out to be the current one."""
+        return [*self._await_missing_answers(), *self.try_grant(now)]
+
+    def _await_missing_answers(self) -> list[Send]:
+        """Send the Notice to the current members that have not answered, and wait for them."""
+        state = self._state
+        assert state.round is not None
+        assert state.current is not None
+        waiting_for = [m for m in state.current.member_ids if m not in state.round.reports]
+        state.round.unanswered = OrderedSet(m for m in waiting_for if m not in state.suspects)
+        return self._notice(waiting_for, Cause.OUT_OF_STEP, "a round is open")
+
+    def _others_if_all_silent(self, member: MemberId) -> list[MemberId]:
+        """Return the other connected members if all members fell silent together, and else [].
+
+        Such a silence means that the members' network or the lighthouse's has failed. Now that
+        `member` answers again, the others may soon do so too. A joiner's answer shows nothing of
+        that, since the joiner was never silent.
+        """
+        state = self._state
+        if state.current is None or not state.is_current(member):
+            return []
+        if len(state.suspects) + len(state.departed) < len(state.current.members):
+            # Fast path: every answer gets here, so it must not iterate over the members.
+            return []
+        staying = [m for m in state.current.member_ids if m not in state.departed]
+        if any(state.suspects.get(m) is not Cause.SILENT for m in staying):
+            return []
+        return [m for m in staying if m != member and self._roster.is_connected(m)]
+
+    # ---- the decision (G3)
+
+    def try_grant(self, now: float) -> list[Effect]:
+        """Decide the open round if no answer is missing, or tell the members why it has to wait."""
+        state = self._state
+        if (
+            state.round is None
+            or state.current is None
+            or state.round.unanswered
+            or not state.current.members
+        ):
+            return []
+        view = RoundView(
+            current=state.current,
+            proposals=tuple(state.proposals.values()),
+            reports=state.round.reports,
+            suspects=state.suspects,
+            is_founding=state.is_founding,
+            departed=state.departed,
+            # This list is not needed unless a member has said Goodbye (`departed`).
+            may_return=may_return(state) if state.departed else (),
+        )
+        match count_round(view):
+            case Pending(why):
+                return self._tell_why_undecided(why)
+            # Lost means that nobody holds the state, and `is_unused` that no step ever committed.
+            case Lost(is_unused=True):
+                return abandon_founding(state)
+            case Lost():
+                return self._tell_why_undecided(way_out.describe_missed(state, now) or NOBODY_HOLDS)
+            case Won(survivors) if self._risks_evicting_last_holder(survivors):
+                # Wait. Within `link_grace_s` the survivors connect again, or become suspects too.
+                return []
+            case Won(survivors):
+                out = self._judge_paths(survivors, now)
+                remaining = tuple(m for m in survivors if m not in state.suspects)
+                return out + self._grant(remaining, now)
+        raise AssertionError("unreachable")
+
+    def _risks_evicting_last_holder(self, survivors: tuple[MemberId, ...]) -> bool:
+        """Return whether a Grant risks evicting the last member that holds the state.
+
+        The risk exists if all survivors have lost their links, while a suspect is still connected.
+        The survivors may have died after they answered. Then only that suspect holds the state.
+        """
+        is_connected = self._roster.is_connected
+        if any(map(is_connected, survivors)):
+            return False
+        return any(map(is_connected, may_return(self._state)))
+
+    def _judge_paths(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
+        """Suspect the members that must be left out because another member cannot reach them."""
+        state = self._state
+        assert state.round is not None
+        assert state.current is not None
+        reports = state.round.reports
+        answered = [m for m in state.current.member_ids if m in reports and m not in state.suspects]
+
+        def dispensability(member: MemberId) -> int:
+            """Score how easily the member can be spared. Lacking state outweighs being a leaver."""
+            score = 0 if reports[member].has_state else 2
+            if member in state.leaving:
+                score += 1
+            return score
+
+        step = max(reports[m].step for m in survivors)
+        out: list[Effect] = []
+        for member, why in state.paths.judge(answered, step, now, dispensability).items():
+            out += note_suspect(state, member, Cause.BROKEN_PATH, why)
+        return out
+
+    def _tell_why_undecided(self, why: str) -> list[Effect]:
+        """Tell the members and joiners, once, why the round cannot be decided."""
+        assert self._state.round is not None
+        if self._state.round.why_undecided == why:
+            return []
+        self._state.round.why_undecided = why
+        sends: list[Effect] = [
+            *self._roster.send(Waiting(why), [*self._state.known_members, *self._joiners])
+        ]
+        return [*sends, Log("round waits", {"round": str(self._state.round.id), "why": why})]
+
+    def _grant(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
+        """Close the round with a Grant, and make the proposal that the round has held up."""
+        return close_round(self._state, survivors, now) + self._proposer.propose(now)

@@ -1,0 +1,79 @@
+"""Has agents kill the processes of a member that the others have gone on without.
+
+That is called *fencing* (rule G7a of docs/protocol.md). It ends a silent or stuck member, which may
+not end by itself.
+
+A Grant puts the suspects that it evicts into JobState's `left_out`, and lighthouse.py calls
+`fence_left_out` at each tick. An agent that is not connected then gets its order when it returns.
+"""
+
+from collections.abc import Iterable
+
+from everstep.core.lighthouse.incidents import Incidents
+from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.worker_book import WorkerBook
+from everstep.core.messages import Cause, Effect, Log, SendToNodes
+from everstep.core.rendezvous.node_messages import Fence
+from everstep.core.types import MemberId
+
+# Members that are left out for these causes are not killed. They end by themselves, or come back.
+NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
+
+
+def fence_left_out(state: JobState, book: WorkerBook, incidents: Incidents) -> list[Effect]:
+    """Have agents kill the members that the last Grant left out, unless they have restarted."""
+    out: list[Effect] = []
+    for member, cause in state.left_out.items():
+        book.late_restarts.left_out.add(member.replica_id)
+        if cause not in NOT_FENCED:
+            workers = _workers_to_kill(state, book, member)
+            # A superseded member's group has started again, so it must not be reported as lost.
+            if cause is not Cause.SUPERSEDED:
+                incidents.note_how_others_went_on(member)
+            out += _fence(book, book.condemn(workers, state.history))
+    state.left_out.clear()
+    return out
+
+
+def _workers_to_kill(state: JobState, book: WorkerBook, member: MemberId) -> list[str]:
+    """Return the workers of a left-out member that must be killed.
+
+    A worker that has since said Hello under a new incarnation is spared.
+    """
+    peer = state.roster.of(member)
+    workers = [worker for worker in state.workers_of(member) if worker]
+    if peer is not None:
+        return [worker for worker in workers if state.roster.running_as(worker) is peer]
+    # This lighthouse knows the member only from the journal, and the member may hold newer
+    # state than the journal shows. So a worker is killed only if it evidently hangs: it has not
+    # said Hello, although its agent has connected.
+    return [
+        worker
+        for worker in workers
+        if state.roster.running_as(worker) is None and worker in book.agent_of
+    ]
+
+
+def fence_on_reconnect(state: JobState, book: WorkerBook, workers: Iterable[str]) -> list[Effect]:
+    """Tell a reconnected agent to kill the workers that the job has gone on without.
+
+    The workers are spared if the members that went on have died since, because the job then
+    needs the workers' state.
+    """
+    condemned = book.to_fence(workers, state.history)
+    if not condemned:
+        return []
+    job_needs_their_state = not state.ended and not state.has_holder()
+    return [] if job_needs_their_state else _fence(book, condemned)
+
+
+def _fence(book: WorkerBook, workers: Iterable[str]) -> list[Effect]:
+    out: list[Effect] = []
+    for worker in workers:
+        link = book.agent_of.get(worker)
+        if link is not None:
+            out += [
+                SendToNodes(Fence(worker), (link,)),
+                Log("worker fenced", {"worker": worker}),
+            ]
+    return out

@@ -1,0 +1,62 @@
+"""Says how long a job's last members put off leaving, so that another group can take over.
+
+The job ends when its last members leave, unless a *successor*, a group that joins in time, takes
+over their state. proposals.py asks here before it lets them go (rule G5 of docs/protocol.md).
+"""
+
+from everstep.core.lighthouse import leaving
+from everstep.core.lighthouse.lighthouse_state import JobState
+
+
+class Handover:
+    """The last members' two waits: for a successor to connect, and for a joiner to get ready."""
+
+    def __init__(self, state: JobState) -> None:
+        self._state = state
+        # If no joiner is in sight, the last members stay until this time, in case one connects.
+        # drains.py sets the time.
+        self.successor_deadline: float | None = None
+        # If a joiner is connected but cannot be proposed yet, the last members stay until this time
+        # instead. It is None before and after that wait.
+        self._joiners_deadline: float | None = None
+        # That wait happens only once. This is set when it begins.
+        self._has_awaited_joiners = False
+
+    def next_deadline(self) -> float | None:
+        waits = (self.successor_deadline, self._joiners_deadline)
+        return min((until for until in waits if until is not None), default=None)
+
+    def expire(self, now: float) -> None:
+        """End the waits whose time is up. If nobody is leaving, allow a new wait for joiners."""
+        if self.successor_deadline is not None and now >= self.successor_deadline:
+            self.successor_deadline = None
+        if self._joiners_deadline is not None and now >= self._joiners_deadline:
+            self._joiners_deadline = None
+        if not self._state.leaving:
+            self._has_awaited_joiners = False
+
+    def expects_successor(self, now: float) -> bool:
+        """Return whether a group may still get ready to take over from the last members.
+
+        The first call that finds a joiner which is not ready yet begins the wait for that joiner.
+        """
+        joiners = filter(None, map(self._state.roster.of, self._state.joiners))
+        # A joiner will not enter if it runs another release of Everstep (`kept_out_for`), or has
+        # stopped trying to join (`stays_out_for`).
+        if all(peer.kept_out_for or peer.heartbeat.stays_out_for for peer in joiners):
+            # No present joiner will enter, but a new group may connect until the deadline.
+            return self.successor_deadline is not None
+        # A joiner is connected but not ready, and may hang. So it gets a single short wait.
+        if not self._has_awaited_joiners:
+            self._has_awaited_joiners = True
+            self._joiners_deadline = now + leaving.patience_s(self._state)
+        return self._joiners_deadline is not None
+
+    def stop_awaiting_joiners(self) -> None:
+        """Use up the leavers' one wait for joiners.
+
+        A member is evicted if its slow first steps keep the leavers waiting too long (leaving.py).
+        That member comes back as a joiner. Without this call, the leavers would wait for it again.
+        """
+        self._has_awaited_joiners = True
+        self._joiners_deadline = None

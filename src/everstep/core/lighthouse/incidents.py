@@ -1,0 +1,179 @@
+"""Sends every agent one line to log after each failure of a group: an *incident*.
+
+The line says what happened to the failed group, and how the others went on. Those two parts come
+from two sides, in either order:
+
+- The group's agent reports the failure, with WorkersFailed. agents.py passes that on. If the whole
+  node has died, nobody reports it, and this file makes the report itself.
+- A Grant leaves the group out. fencing.py passes that on.
+
+lighthouse.py calls `announce_failures` at each tick, which also publishes the failure as an event.
+"""
+
+import collections
+from typing import NamedTuple
+
+from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.roster import Peer
+from everstep.core.lighthouse.worker_book import WorkerBook
+from everstep.core.messages import Effect, Publish, SendToNodes
+from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
+from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.types import MemberId
+
+# The texts of an event are cut to these lengths.
+GROUP_OR_HOST_CHARS_MAX = 200
+TEXT_CHARS_MAX = 1000
+LAST_WORDS_CHARS_MAX = 4000
+NOBODY_LEFT = "no other group is left, so the job goes on from its newest checkpoint"
+# At most this many reports of failures wait for the decision of a round.
+PENDING_FAILURES_MAX = 100
+
+
+class _Aftermath(NamedTuple):
+    """What is noted of a group that a Grant leaves out, until its agent reports the failure."""
+
+    how_others_went_on: str = ""
+    # If this link of the group's agent closes before that report, the whole node counts as lost.
+    agent_link: int | None = None
+
+
+class Incidents:
+    """Holds the reports of failures back until it is known what the other groups do."""
+
+    def __init__(self, state: JobState, book: WorkerBook) -> None:
+        self._state = state
+        self._roster = state.roster
+        self._book = book
+        # These failures were reported, and have not been passed on to all agents yet.
+        self._pending_failures: collections.deque[WorkersFailed] = collections.deque(
+            maxlen=PENDING_FAILURES_MAX
+        )
+        self._incidents_sent = 0
+        self._aftermaths: dict[str, _Aftermath] = {}
+
+    # ---- what is learned of a failure
+
+    def note_failure(self, failed: WorkersFailed) -> None:
+        """Keep an agent's report until `announce_failures` passes it on."""
+        self._pending_failures.append(failed)
+
+    def note_how_others_went_on(self, member: MemberId) -> None:
+        """Save the text on how the others went on, for the line that `announce_failures` sends.
+
+        That line is sent when the group's agent reports the failure. If the whole node has died, no
+        agent will report it, so the report is made here.
+        """
+        group = member.replica_id
+        workers = [worker for worker in self._state.workers_of(member) if worker]
+        agent_of = self._book.agent_of
+        link = next((agent_of[worker] for worker in workers if worker in agent_of), None)
+        if workers:
+            self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
+        # If no connected agent runs the member's workers, and none has reported their end, the node
+        # is probably dead.
+        is_agent_missing = link is None and not self._book.why_ended(workers)
+        if workers and is_agent_missing and self._expects_agent(member):
+            self._report_node_lost(group)
+
+    def _expects_agent(self, member: MemberId) -> bool:
+        """Return whether an agent would have reported the member's workers, if their node lived."""
+        if self._roster.of(member) is not None:
+            return True
+        # The member has not said Hello to this lighthouse. A living agent may have restarted its
+        # workers under new names, so a missing report proves nothing. After a failover the node
+        # counts as dead all the same, because a dead node is the likeliest cause of a failover.
+        return member in self._book.agent_not_heard_from
+
+    def _report_node_lost(self, group: str) -> None:
+        what = f"group {group} died (its node cannot be reached)"
+        self._pending_failures.append(
+            WorkersFailed(group=group, what=what, then="", cause="its node cannot be reached")
+        )
+
+    def link_closed(self, closed: int) -> None:
+        """Report a group's node as lost if its agent's link closes before the agent has reported."""
+        for group, aftermath in self._aftermaths.items():
+            if aftermath.agent_link == closed:
+                self._report_node_lost(group)
+
+    def note_hello(self, group: str) -> None:
+        """Note that a new process of this group said Hello.
+
+        From now on, a disconnect of its old agent is not reported as the group's death.
+        """
+        if group in self._aftermaths:
+            self._aftermaths[group] = self._aftermaths[group]._replace(agent_link=None)
+
+    # ---- the announcement
+
+    def announce_failures(self) -> list[Effect]:
+        """Tell every agent of each failure, once it is known whether the others go on or wait."""
+        if not self._pending_failures or not self._is_outcome_known():
+            return []
+        round_ = self._state.round
+        out: list[Effect] = []
+        has_begun = any(map(_has_stepped, self._roster.peers()))
+        connected = {
+            peer.member.replica_id for peer in self._roster.peers() if peer.link is not None
+        }
+        is_anybody_left = bool(connected - {failed.group for failed in self._pending_failures})
+        for failed in self._pending_failures:
+            about_others = self._aftermaths.pop(failed.group, _Aftermath()).how_others_went_on
+            if round_ is not None and connected - {failed.group}:
+                about_others = f"others wait: {round_.why_undecided}"
+            elif not is_anybody_left:
+                about_others = NOBODY_LEFT if has_begun else ""
+            text = "; ".join(filter(None, (failed.what, about_others, failed.then)))
+            self._incidents_sent += 1
+            # The agent sets `failed.ends_with` if a restart would fail in the same way. The whole
+            # job then ends with that exit code, unless it has made a step already.
+            ends_with = 0 if has_begun else failed.ends_with
+            incident = Incident(
+                text, ends_with, self._incidents_sent, others_train=has_begun and is_anybody_left
+            )
+            out.append(SendToNodes(incident, tuple(self._book.workers_of)))
+            out.append(_event_of(failed))
+        self._pending_failures.clear()
+        return out
+
+    def _is_outcome_known(self) -> bool:
+        """Return whether it is clear by now what the other groups do: go on, or wait."""
+        round_ = self._state.round
+        if round_ is None:
+            return not any(map(self._is_awaited, self._pending_failures))
+        # With a `why_undecided`, the others wait. Without it, the round still collects answers.
+        return bool(round_.why_undecided)
+
+    def _is_awaited(self, failed: WorkersFailed) -> bool:
+        """Return whether this lighthouse still waits for the failed group to reconnect.
+
+        If so, the group failed while no lighthouse ran, and its round opens only after that wait.
+        """
+        current = self._state.current
+        away = self._state.return_deadlines
+        return current is not None and any(
+            m.replica_id == failed.group and current.is_member(m) for m in away
+        )
+
+
+def _has_stepped(peer: Peer) -> bool:
+    """Return whether the process is past the step that it started from."""
+    return max(peer.heartbeat.step, peer.hello.report.step) > peer.hello.start_step
+
+
+def _event_of(failed: WorkersFailed) -> Publish:
+    """Return the agent's report as an event. Long texts are cut, whatever the node has sent."""
+    event = JobEvent(
+        kind=EventKind.GROUP_FAILED,
+        replica_id=failed.group[:GROUP_OR_HOST_CHARS_MAX],
+        evidence=(failed.cause or failed.what)[:TEXT_CHARS_MAX],
+        action=failed.then[:TEXT_CHARS_MAX],
+        node=failed.host[:GROUP_OR_HOST_CHARS_MAX],
+        is_restarted=failed.is_restarted,
+        restarts=failed.restarts,
+        restarts_max=failed.restarts_max,
+        log=failed.log[:TEXT_CHARS_MAX],
+        stacks=failed.last_words[-LAST_WORDS_CHARS_MAX:],
+    )
+    return Publish(event)

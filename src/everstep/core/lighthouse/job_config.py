@@ -1,0 +1,45 @@
+"""The settings of one job at its lighthouse.
+
+The server fills them in (lighthouse/job.py). They include the job's random ids and what the wall
+clock shows, since the state machine has neither randomness nor a clock.
+"""
+
+import dataclasses
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class JobConfig:
+    """What a LighthouseMachine is started with. Durations are in seconds."""
+
+    job_id: str
+    # A random id for the job's record. It is used only if the journal has no record yet.
+    lighthouse: str
+    # A random prefix for the names of new histories.
+    history: str
+    # This lighthouse's address, as it appears in the commands suggested to the operator.
+    address: str = ""
+    # The Unix time at which `now` was 0. It converts `now` to the time of day in messages.
+    unix_time_at_zero: float = 0.0
+    min_replicas: int = 1
+    join_timeout_s: float = 10.0
+    heartbeat_interval_s: float = 0.5
+    heartbeat_timeout_s: float = 2.0
+    link_grace_s: float = 0.02
+    leave_grace_s: float = 0.2
+    # How long a member may keep the others waiting (progress.py). With None the limit is learned.
+    stuck_timeout_s: float | None = None
+    stuck_floor_s: float = 10.0
+    stuck_initial_s: float = 300.0
+    # Two proposals are at least `proposal_pause_s * number of members` apart. Groups that arrive in
+    # between share the next proposal.
+    proposal_pause_s: float = 1e-4
+    # How long a member that cannot reach another is kept out the first time (broken_paths.py).
+    path_pause_s: float = 10.0
+    # The seconds since a fixed date, by the wall clock. A restarted lighthouse takes an epoch above
+    # this number, so that its ids are new even if its record is old or lost.
+    ids_above: int = 0
+    # After a restart of the lighthouse, members have this long to connect again.
+    return_timeout_s: float = 10.0
+    # The shorter timeout for a member that others report as gone. It must be at least the longest
+    # pause between a member's tries to reconnect.
+    gone_return_timeout_s: float = 2.5

@@ -1,0 +1,88 @@
+"""Recognises a restarted process that comes after its job has finished.
+
+Suppose that a group crashes shortly before the end, and the others finish. Its restarted process
+finds no quorum, and would train the whole job again. It must be refused, whereas a process of a new
+run must not. A *run* is one launch of the job, with all restarts of its groups.
+
+A process's agent shows to which run the process belongs. An agent is known by its link, which the
+WorkerBook (worker_book.py) looks up before it calls this file.
+"""
+
+from collections.abc import Iterable, Sequence, Set
+
+from everstep.core.types import BoundedSet
+
+# A group that was missing at the job's end may be refused for this long (see `is_too_late`).
+LATE_RESTART_S = 600.0
+# The maximum number of late agents, and of left-out groups, that are remembered.
+REMEMBERED_MAX = 10_000
+
+
+class LateRestarts:
+    """Remembers who was there when the job finished, and who was missing."""
+
+    def __init__(self) -> None:
+        # The groups that finished the job, and the links of the agents that were connected then.
+        # Their run outlasts the job's end: it is over only when the last of those agents has gone.
+        self._finishers: frozenset[str] = frozenset()
+        self._agents_at_finish: frozenset[int] = frozenset()
+        # The links of agents that connected after the job's end, but before that run was over.
+        self._late_agents: BoundedSet[int] = BoundedSet(REMEMBERED_MAX)
+        # The groups that a Grant has left out at some time during the present run.
+        self.left_out: BoundedSet[str] = BoundedSet(REMEMBERED_MAX)
+        # The keys are the groups that the job finished without. Each value is the nonce (the id) of
+        # the group's first process to connect without an agent, or "" while there is none.
+        self._absent_at_finish: dict[str, str] = {}
+        self._late_restart_deadline = 0.0
+
+    def note_agent(self, link: int, connected: Set[int]) -> None:
+        """Note that an agent reports its workers. `connected` has the agents known before that."""
+        # An agent that connects before the finished run's agents have gone belongs to that run.
+        if self._finishers and not connected.isdisjoint(self._agents_at_finish):
+            self._late_agents.add(link)
+
+    def job_ended(self, finishers: Iterable[str], connected: Set[int], now: float) -> None:
+        """Note the job's end. `finishers` are the groups whose scripts finished the training.
+
+        There are none if the job was stopped or drained. No later process is then too late.
+        `connected` has the links of all agents.
+        """
+        self._finishers = frozenset(finishers)
+        missing = self.left_out if self._finishers else ()
+        self._absent_at_finish = {group: "" for group in missing if group not in self._finishers}
+        self._late_restart_deadline = now + LATE_RESTART_S
+        self.left_out.clear()
+        self._agents_at_finish = frozenset(connected) if self._finishers else frozenset()
+        self._late_agents.clear()
+
+    def is_too_late(self, group: str, nonce: str, agents: Sequence[int | None], now: float) -> bool:
+        """Return whether this process is a late restart within a run that has already finished.
+
+        `agents` has the link of each rank's agent, or None where that is not connected. It is empty
+        if no agent has started the process. The process is taken for a late restart in these cases:
+
+        - Its group was missing at the end, and it has no agent. Nothing then shows its run, so the
+          group's first process to connect is refused, and later ones are not.
+        - Its group was missing at the end, and its agent connected before the finished run was
+          over. The group may have come back on another node.
+        - Its agent was connected when the job finished, and its group did not finish.
+
+        The first two cases hold for LATE_RESTART_S. A group that has finished may always connect
+        again. Its script may have a second training, or may have crashed while saving the model.
+        """
+        is_missing = group in self._absent_at_finish and now < self._late_restart_deadline
+        if not agents:
+            self._note_if_first_process(group, nonce)
+            return is_missing and self._absent_at_finish[group] == nonce
+        if is_missing and any(agent in self._late_agents for agent in agents):
+            return True
+        was_agent_connected = any(agent in self._agents_at_finish for agent in agents)
+        return was_agent_connected and group not in self._finishers
+
+    def _note_if_first_process(self, group: str, nonce: str) -> None:
+        """Keep the nonce if this is the first process of a missing group to connect.
+
+        The process asks again if its link breaks before the answer, and must get the same answer.
+        """
+        if self._absent_at_finish.get(group) == "":
+            self._absent_at_finish[group] = nonce

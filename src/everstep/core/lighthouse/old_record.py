@@ -1,0 +1,114 @@
+"""Corrects the lighthouse's record when a Hello knows more (rule G11 of docs/protocol.md).
+
+The *record* is what the journal keeps of a job. After a restart it may be an old copy, or lost. A
+process then names quorums that the record has never issued. strangers.py calls these functions for
+each Hello that it judges.
+
+A *branch* is the sequence of quorums that led to a training state (core/branches.py), and `served`
+is the branch of the current quorum. A group is *missed* if the job waits for it, because it may
+hold state.
+"""
+
+from everstep.core.branches import Branch
+from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.messages import Close, Effect, Hello, Log
+from everstep.core.types import FailureRound, QuorumId
+
+
+def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
+    """Return whether this process proves that the job has moved past the record's quorums.
+
+    `branch` is that of the process's state, or None if it has none.
+
+    Suppose that the record ends with quorum 5, and the process is in quorum 7, which descends from
+    5. Then the record is an old copy. But if the lighthouse has already formed a new quorum from
+    the old record, quorum 7 does not descend from that one. The record then stays, and the two
+    states are rivals.
+    """
+    newest = hello.report.newest
+    served = state.served
+    if served is None or hello.lighthouse != state.lighthouse:
+        return False
+    has_later_state = (
+        branch is not None
+        and branch.continues(served)
+        and not state.has_issued(hello.lighthouse, branch.newest)
+    )
+    # Even a process without state may have heard of a later quorum. It has no history to name,
+    # so its Branch is built with "". That is enough for `has_passed`, which compares only ids.
+    knows_later_quorum = (
+        newest is not None
+        and _names_unknown_quorum(state, hello)
+        and Branch(hello.lighthouse, "", newest, hello.gaps).has_passed(served.newest)
+    )
+    return has_later_state or knows_later_quorum
+
+
+def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
+    """Forget the quorums of a record that this Hello has proved to be outdated.
+
+    Their members count as missed, since each of them may hold a later state.
+    """
+    served = state.served
+    why = f"{hello.report.member} knows quorum {hello.report.newest}, which the journal never had"
+    for member in state.known_members:
+        state.note_missed(member.replica_id, now, served)
+    closing = close_links(state, "the lighthouse's journal is out of date: say Hello again")
+    state.forget_quorums()
+    state.history = ""
+    return [state.persist(), Log("journal is out of date", {"why": why}), *closing]
+
+
+def _names_unknown_quorum(state: JobState, hello: Hello) -> bool:
+    """Return whether the process names a quorum that the record and earlier Hellos did not."""
+    newest = hello.report.newest
+    if newest is None or state.has_issued(hello.lighthouse, newest):
+        return False
+    return hello.lighthouse != state.lighthouse or newest > state.highest_id_seen
+
+
+def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
+    """Wait for the peers of a process without state, if the record lacks its last quorum.
+
+    Those peers may still hold the state of that quorum.
+    """
+    if not _names_unknown_quorum(state, hello) or state.is_state_given_up or state.has_holder():
+        return []
+    others = (name for name in hello.peers if name != hello.report.member.replica_id)
+    are_new = [state.note_missed(name, now, branch=None) for name in others]
+    return [state.persist()] if any(are_new) else []
+
+
+def advance_ids_past(state: JobState, hello: Hello) -> None:
+    """Begin a later epoch if needed, so that the next ids are new to this process.
+
+    The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number.
+    """
+    newest = hello.report.newest or QuorumId(0, 0)
+    # The next ids that we issue must be higher than any that the process knows.
+    if hello.lighthouse == state.lighthouse:
+        state.highest_id_seen = max(state.highest_id_seen, newest)
+        # An id from our own record is harmless if we have reached it already.
+        last_harmless_quorum = QuorumId(state.epoch, state.seq)
+        last_harmless_round = FailureRound(state.epoch, state.rounds_opened)
+    else:
+        # An id from another record is harmless only if it was issued in an earlier epoch.
+        last_harmless_quorum = QuorumId(state.epoch, 0)
+        last_harmless_round = FailureRound(state.epoch, 0)
+    if newest > last_harmless_quorum or hello.round > last_harmless_round:
+        state.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
+
+
+def close_links(state: JobState, why: str) -> list[Effect]:
+    """Forget every process. Those that live say Hello again, which is judged as usual."""
+    out: list[Effect] = []
+    for peer in list(state.roster.peers()):
+        if peer.link is not None:
+            out.append(Close(peer.link, why))
+        state.detector.forget(peer.member)
+        state.roster.forget(peer.member)
+    for member in state.known_members:
+        state.detector.forget(member)
+    state.joiners.clear()
+    state.return_deadlines.clear()
+    return out

@@ -1,0 +1,200 @@
+"""Changes the quorum as planned, by a proposal that adds joiners or removes leavers.
+
+1. The lighthouse sends the current members a Proposal with the next quorum. They train on.
+2. The members *adopt* it at a step boundary. The first report of that makes it the current quorum,
+   and the leavers are told to go.
+3. The joiners get a Switch, which tells them to enter.
+
+The other parts of the lighthouse call `propose` whenever the joiners or leavers may have changed.
+A failure is handled by a round instead (failure_rounds.py). These are rules G4 and G5 of
+docs/protocol.md.
+"""
+
+from everstep.core.lighthouse import releases
+from everstep.core.lighthouse.handover import Handover
+from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.progress import is_busy_in_script
+from everstep.core.lighthouse.roster import Peer
+from everstep.core.messages import Effect, Proposal, Refused, Send, Switch
+from everstep.core.status.events import EventKind, of_member, of_quorum
+from everstep.core.types import Member, MemberId, Quorum, QuorumId, RefusalCode
+
+# A pause between two proposals that is shorter than this saves nothing, and is skipped.
+PROPOSAL_PAUSE_MIN_S = 0.01
+
+
+class Proposer:
+    """Makes the proposals of one job, and notes their adoption. Changes the shared JobState."""
+
+    def __init__(self, state: JobState) -> None:
+        self._state = state
+        self._roster = state.roster
+        self._joiners = state.joiners
+        # The next proposal is not made before this time, because in a very large quorum each one
+        # costs a good part of a second.
+        self._propose_at = 0.0
+        # A proposal is waiting for `_propose_at`.
+        self._is_proposal_deferred = False
+        # When all members want to leave, this says whether they must still wait for a successor.
+        self.handover = Handover(state)
+        # The job's history when the operator asked it to stop. A later history is not affected.
+        self._stopped_history: str | None = None
+
+    # ---- making a proposal (G5)
+
+    def next_deadline(self) -> float | None:
+        """Return when to call `propose` for a proposal that was put off."""
+        if self._is_proposal_deferred:
+            return self._propose_at
+        return self.handover.next_deadline()
+
+    def propose(self, now: float) -> list[Effect]:
+        """Propose a quorum with the joiners and without the leavers (rule G5).
+
+        Nothing happens if that quorum is proposed or current already. If all members want to leave
+        while joiners wait, the members stay until the joiners have taken over the state. If no
+        joiner is ready in time, or the job is stopped, the next quorum is empty: all members leave
+        at the same step, and the job ends.
+        """
+        state = self._state
+        current = state.current
+        self._is_proposal_deferred = False
+        self.handover.expire(now)
+        # No proposal is made during a round. This method is called again after the Grant.
+        if state.round is not None or current is None or not current.members:
+            return []
+        if not (self._joiners or state.leaving or state.latest_proposal or self.is_stopped):
+            return []
+        if now < self._propose_at:
+            self._is_proposal_deferred = True
+            return []
+        members = self._next_members(current, now)
+        has_a_group_twice = len({m.replica_id for m in members}) < len(members)
+        if has_a_group_twice:
+            # An older incarnation of a joiner is still a member. The news of its death is on the
+            # way.
+            return []
+        latest = state.latest_proposal or current
+        if set(members) == set(latest.member_ids):
+            return []
+        # A current member hosts the new quorum's store, since a joiner's may not be up yet.
+        store = next((m.store for m in current.members if m.id in members), current.store)
+        pause_s = state.config.proposal_pause_s * len(current.members)
+        self._propose_at = now + pause_s if pause_s >= PROPOSAL_PAUSE_MIN_S else 0.0
+        new = state.new_quorum(members, store=store)
+        state.proposals[new.id] = new
+        state.latest_proposal = new
+        out: list[Effect] = [state.persist()]
+        for change, links in self._roster.member_lists_for(new, current, current.member_ids):
+            out.append(Send(Proposal(new.id, change), links))
+        return [*out, of_quorum(EventKind.QUORUM_PROPOSED, new, current)]
+
+    def _next_members(self, current: Quorum, now: float) -> dict[MemberId, Member]:
+        """Return who should be in the next quorum, as things stand."""
+        if self.is_stopped:
+            return {}
+        joiners = self._members_to_add(current)
+        staying = {m.id: m for m in current.members if m.id not in self._state.leaving}
+        # If all members want to leave, they all stay for as long as a successor may take over.
+        if not staying and (joiners or self.handover.expects_successor(now)):
+            staying = {m.id: m for m in current.members}
+        return staying | joiners
+
+    def _members_to_add(self, current: Quorum) -> dict[MemberId, Member]:
+        """Return the joiners that can be proposed now."""
+        added = {}
+        job_releases = releases.of_job(self._state)
+        for member in self._joiners:
+            peer = self._roster.of(member)
+            is_distrusted = (
+                member in self._state.suspects
+                or self._state.paths.pause_of(member.replica_id) is not None
+            )
+            if peer is None or peer.link is None or is_distrusted or current.is_member(member):
+                continue
+            if not self._runs_release(peer, job_releases):
+                continue
+            # An evicted process says Hello again at once, from its link thread, while its script
+            # may still be compiling. If it were let in now, the members would wait for it again.
+            is_still_busy = is_busy_in_script(peer.heartbeat)
+            # A joiner that is *away* has stepped aside, and is not ready for another try.
+            if is_still_busy or peer.is_away:
+                continue
+            added[member] = self._state.ending.as_joiner(peer.address)
+        return added
+
+    def _runs_release(self, joiner: Peer, job_releases: tuple[str, ...] | None) -> bool:
+        """Return whether the joiner runs the job's release of Everstep. A test overrides this."""
+        return joiner.hello.releases == job_releases
+
+    def resend_proposal(self, member: MemberId) -> list[Effect]:
+        """Send the latest proposal to a member that may have missed it."""
+        proposal = self._state.latest_proposal
+        if proposal is None:
+            return []
+        member_lists = self._roster.member_lists_for(proposal, self._state.current, [member])
+        return [Send(Proposal(proposal.id, change), links) for change, links in member_lists]
+
+    def stop(self) -> None:
+        """Make every member leave, including any that is just joining, and admit no new ones."""
+        self._stopped_history = self._state.history
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._stopped_history == self._state.history
+
+    # ---- its adoption (G4)
+
+    def note_adoption(self, quorum_id: QuorumId, out: list[Effect]) -> bool:
+        """Note that a member is in `quorum_id`. A proposal with that id becomes the current quorum.
+
+        Returns whether the current quorum has changed. The effects are appended to `out`.
+        """
+        state = self._state
+        if (
+            state.current is None
+            or quorum_id <= state.current.id
+            or quorum_id not in state.proposals
+        ):
+            return False
+        old = state.current
+        new = state.proposals[quorum_id]
+        state.enter(new)
+        state.is_founding = False
+        # Any change that is still pending is proposed again under a new id, because the members
+        # that have just entered never got the earlier proposal.
+        state.latest_proposal = None
+        for other in [q for q in state.proposals if q <= quorum_id]:
+            del state.proposals[other]
+        for member in new.member_ids:
+            self._joiners.discard(member)
+        announcements: list[Effect] = [of_quorum(EventKind.QUORUM_CHANGED, new, old)]
+        for member in [m for m in old.member_ids if not new.is_member(m)]:
+            if member not in state.departed:
+                why = "at a step boundary, as asked"
+                announcements.append(
+                    of_member(EventKind.MEMBER_LEFT, member, quorum=old, evidence=why)
+                )
+            state.leaving.discard(member)
+            state.suspects.pop(member, None)
+            state.departed.pop(member, None)
+            state.evict(member)
+            state.note_gone(member.replica_id)
+            refusal = Refused(
+                RefusalCode.DRAINED, "the others went on without it, as requested", member
+            )
+            announcements += self._roster.send(refusal, [member])
+        # Persist first: the journal must list joiners as members before they get the state.
+        out += [state.persist(), *announcements]
+        return True
+
+    def switch_joiners(self) -> list[Effect]:
+        """Send a Switch with the current quorum's member list to the members that lack the list.
+
+        The Switch tells a joiner, which is a member since the adoption, to enter the quorum now.
+        """
+        state = self._state
+        assert state.current is not None
+        unaware = self._roster.unaware_of(state.current)
+        member_lists = self._roster.member_lists_for(state.current, base=None, members=unaware)
+        return [Send(Switch(state.current.id, change), links) for change, links in member_lists]

@@ -1,0 +1,132 @@
+"""Decides when the lighthouse goes on from the quorum of strangers, and makes that change.
+
+A *stranger* is a process outside the quorum whose training state may be the job's newest
+(strangers.py). To *adopt* the strangers' quorum is to make it the current one in the lighthouse's
+record (rule G11 of docs/protocol.md). strangers.py tries that after each stranger's Hello, and
+rivals.py does it when the operator keeps a stranger's state.
+
+A *branch* is the sequence of quorums that led to a state (core/branches.py). `a.continues(b)` means
+that state a is b, or descends from it. The *served* state is that of the current quorum.
+"""
+
+from everstep.core.branches import Branch
+from everstep.core.lighthouse import old_record, way_out
+from everstep.core.lighthouse.eviction import tell_evicted
+from everstep.core.lighthouse.lighthouse_state import JobState, Stranger
+from everstep.core.messages import Effect, Log
+from everstep.core.types import Quorum
+
+
+def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
+    """Return the branch whose last quorum can be adopted now, or None and the reason.
+
+    The caller has just noted a stranger, and has found no rivals (rivals.py).
+    """
+    strangers = list(state.strangers.values())
+    if state.served is not None:
+        # Strangers may replace the served state only if it does not descend from their state.
+        # And all members in the record must first have failed to reconnect in time.
+        strangers = [s for s in strangers if not state.served.continues(s.branch)]
+        if not strangers or not _are_all_members_overdue(state, now):
+            reason = "the lighthouse waits for the groups of the newest quorum that it knows"
+            return None, way_out.describe_missed(state, now) or reason
+    branch = newest_branches(strangers)[0]
+    quorum = quorum_of(state, branch)
+    if quorum is None or not _is_complete(state, quorum, branch, now):
+        reason = (
+            f"the lighthouse goes on from quorum {branch.newest} "
+            "once it has heard from all of that quorum's members"
+        )
+        return None, way_out.describe_missed(state, now) or reason
+    came_at = min(stranger.came_at for stranger in strangers)
+    is_in_record = state.has_issued(branch.lighthouse, branch.newest)
+    # If the record knows the strangers' quorum, the job may have gone on without them and saved
+    # checkpoints before it died. A restarted group would bring such a checkpoint, which makes
+    # the strangers' state obsolete. So the first joiner gets some time to connect.
+    if is_in_record and not state.joiners and now < came_at + state.config.join_timeout_s:
+        return None, "the lighthouse waits, as a restarted group may bring a later checkpoint"
+    if not is_in_record and _may_newer_state_come(state, quorum, now):
+        reason = "the lighthouse has lost its record; a group with newer state may yet connect"
+        return None, reason
+    return branch, ""
+
+
+def newest_branches(strangers: list[Stranger]) -> list[Branch]:
+    """Return the strangers' branches that have no descendant among them, most steps first."""
+    by_step = sorted(strangers, key=lambda stranger: -stranger.hello.report.step)
+    branches = list(dict.fromkeys(stranger.branch for stranger in by_step))
+    return [
+        branch
+        for branch in branches
+        if not any(other.newest > branch.newest and other.continues(branch) for other in branches)
+    ]
+
+
+def quorum_of(state: JobState, branch: Branch) -> Quorum | None:
+    """Return the branch's last quorum with its members, or None if no stranger has sent it.
+
+    A process includes its quorum in a Hello only after it has been refused as a stranger.
+    """
+    quorums = (s.hello.quorum for s in state.strangers.values() if s.branch == branch)
+    return next((q for q in quorums if q is not None and q.id == branch.newest), None)
+
+
+def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:
+    """Return whether a group that nobody has named may still connect with a newer state.
+
+    Suppose that A and B train, and B is cut off. A goes on, C joins it, and then A dies and the
+    record is lost. B connects with the quorum of A and B, and cannot know that C has a newer
+    state. So unless every member of the quorum is here with its state, groups like C get the
+    usual `return_timeout_s` to connect.
+    """
+    if not state.has_lost_quorums or now >= state.began_at + state.config.return_timeout_s:
+        return False
+    heard = {stranger.hello.report.member for stranger in state.strangers.values()}
+    return not heard.issuperset(quorum.member_ids)
+
+
+def _are_all_members_overdue(state: JobState, now: float) -> bool:
+    """Return whether every member in the record has missed its deadline to reconnect."""
+    deadlines = [state.return_deadlines.get(member) for member in state.known_members]
+    return all(deadline is not None and now >= deadline for deadline in deadlines)
+
+
+def _is_complete(state: JobState, quorum: Quorum, branch: Branch, now: float) -> bool:
+    """Return whether every member of the quorum is here as a stranger, or gone for certain.
+
+    A majority is not enough, because an absent member may have gone on alone, and hold a newer
+    state. The check stops at the first member that is neither here nor gone, and adds that
+    member's group to `state.missed`.
+    """
+    for member in quorum.member_ids:
+        stranger = state.strangers.get(member.replica_id)
+        is_here = stranger is not None and stranger.is_here(now)
+        if not is_here and member.replica_id not in state.gone:
+            state.note_missed(member.replica_id, now, branch)
+            return False
+    return True
+
+
+def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
+    """Adopt the last quorum of this branch. Every connected process must say Hello again."""
+    config = state.config
+    quorum = quorum_of(state, branch)
+    assert quorum is not None
+    hellos = [s.hello for s in state.strangers.values() if branch.continues(s.branch)]
+    members = [*quorum.member_ids, *(hello.report.member for hello in hellos)]
+    state.raise_incarnations(max(member.incarnation for member in members))
+    out: list[Effect] = []
+    # The lost part of the record may have given the joiners' incarnations to other processes.
+    # Evicting the joiners gives them new ones.
+    for joiner in state.joiners:
+        out += tell_evicted(state, joiner, "the lighthouse takes over a running job")
+    out += old_record.close_links(state, "the lighthouse takes over a running job: say Hello again")
+    for hello in hellos:
+        old_record.advance_ids_past(state, hello)
+    state.adopt_branch(quorum, branch)
+    for member in quorum.member_ids:
+        is_gone = member.replica_id in state.gone
+        timeout_s = config.gone_return_timeout_s if is_gone else config.return_timeout_s
+        state.expect_back(member, now + timeout_s)
+    fields = {"quorum": str(quorum.id), "members": len(quorum.members), "epoch": state.epoch}
+    return [state.persist(), *out, Log("job taken over", {**fields, "history": state.history})]

@@ -1,0 +1,100 @@
+"""Suspects the members that are alive, but keep the others waiting for too long.
+
+Such a member is *stuck*: its script hangs, or it is a *newcomer* whose first steps are slow, for
+example because it compiles. progress.py and leaving.py say when the wait is too long. This file
+asks them after each heartbeat, and acts on their verdict.
+
+lighthouse.py passes every heartbeat on. For a member that is silent but alive, agents.py passes on
+a heartbeat that it has extrapolated.
+"""
+
+from everstep.core.lighthouse import leaving
+from everstep.core.lighthouse.failure_rounds import FailureRounds
+from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.progress import ProgressJudge
+from everstep.core.lighthouse.proposals import Proposer
+from everstep.core.lighthouse.roster import Peer
+from everstep.core.lighthouse.suspects import clear_suspicion
+from everstep.core.messages import Activity, Effect, Heartbeat, Probe, Send
+from everstep.core.types import MemberId
+
+
+class StuckMembers:
+    """Follows the members' progress, and keeps JobState's `stuck`."""
+
+    def __init__(self, state: JobState, rounds: FailureRounds, proposer: Proposer) -> None:
+        self._state = state
+        self._roster = state.roster
+        self._rounds = rounds
+        self._proposer = proposer
+        self._progress = ProgressJudge(
+            timeout_s=state.config.stuck_timeout_s,
+            floor_s=state.config.stuck_floor_s,
+            initial_s=state.config.stuck_initial_s,
+        )
+
+    def probe(self, now: float) -> list[Send]:
+        """Ask the members that seem to be stuck for a heartbeat at once."""
+        self._progress.keep_only(self._state.current)
+        return self._roster.send(Probe(), self._progress.ask(now))
+
+    def next_deadline(self) -> float | None:
+        """Return when to call `probe`. Neither is called while a failure round is open."""
+        return self._progress.next_deadline()
+
+    def judge(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
+        """Suspect the member if this heartbeat shows that it is stuck, or too slow to warm up."""
+        state = self._state
+        member = peer.member
+        if not state.is_current(member) or member in state.suspects:
+            self._progress.forget(member)
+            return self._clear_if_progressing(member, beat)
+        self._progress.beat(member, beat, now)
+        if state.round is not None:
+            return []
+        # There are three reasons to go on without a member: it hangs, its first steps keep the
+        # others from training, or its first steps keep the leavers from leaving.
+        stuck = self._progress.verdict(member, now)
+        if stuck is None:
+            stuck = self._progress.judge_newcomer(
+                member, now, lambda: self._can_go_on_without(peer)
+            )
+        if stuck is None:
+            stuck = leaving.judge_delay_of_leavers(
+                state, peer, is_stopped=self._proposer.is_stopped
+            )
+            if stuck is not None:
+                self._proposer.handover.stop_awaiting_joiners()
+        if stuck is None:
+            return []
+        state.stuck[member] = stuck.cause
+        return self._rounds.suspect(member, stuck.cause, stuck.detail, now)
+
+    def _can_go_on_without(self, newcomer: Peer) -> bool:
+        """Return whether enough members remain to commit without this one, which is warming up."""
+        members = self._state.current.member_ids if self._state.current is not None else ()
+        peers = [
+            peer
+            for peer in map(self._roster.of, members)
+            if peer is not None and peer is not newcomer and not peer.heartbeat.is_partial
+        ]
+        minimums = [self._state.config.min_replicas, *(peer.hello.min_replicas for peer in peers)]
+        return len(peers) >= max(minimums)
+
+    def _clear_if_progressing(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
+        """Clear the suspicion against a stuck member that makes progress again before the Grant.
+
+        The sign of progress is WAITING: the member has reached a collective or awaits a decision.
+        Leaving it out could lose the job's state, since it may be the only member that has it.
+        """
+        state = self._state
+        is_undecided = (
+            state.round is not None and state.is_current(member) and member in state.stuck
+        )
+        if not is_undecided or beat.activity is not Activity.WAITING:
+            return []
+        del state.stuck[member]
+        return [
+            *clear_suspicion(self._state, member, "it moves on"),
+            *self._rounds.notice_again(member),
+        ]

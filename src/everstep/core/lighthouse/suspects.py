@@ -1,0 +1,53 @@
+"""Begins and ends the suspicion against a member, and publishes the events that say so.
+
+A member that seems to have failed is a *suspect* until it is cleared, or a Grant leaves it out.
+JobState's `suspects` has each suspect with its cause. What a suspicion leads to is decided in
+failure_rounds.py.
+"""
+
+from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.messages import Cause, Effect
+from everstep.core.status.events import EventKind, of_member
+from everstep.core.types import MemberId
+
+
+def note_suspect(state: JobState, member: MemberId, cause: Cause, detail: str) -> list[Effect]:
+    """Make the member a suspect. This opens no round."""
+    state.suspects[member] = cause
+    if cause is Cause.LEFT:
+        # Leaving is not a failure, and MEMBER_LEFT was published when the Goodbye came.
+        return []
+    return [
+        of_member(
+            EventKind.MEMBER_FAILED,
+            member,
+            quorum=state.current,
+            cause=cause,
+            evidence=detail,
+        )
+    ]
+
+
+def clear_suspicion(state: JobState, member: MemberId, why: str) -> list[Effect]:
+    """End the suspicion against a member that has shown that it can answer."""
+    if member in state.stuck:
+        # A stuck member's link answers, but its training thread would not.
+        return []
+    cause = state.suspects.pop(member, None)
+    if cause is None or cause is Cause.LEFT:
+        return []
+    return [of_member(EventKind.MEMBER_CLEARED, member, quorum=state.current, evidence=why)]
+
+
+def may_return(state: JobState) -> list[MemberId]:
+    """Return the suspects of the current quorum that may still live.
+
+    They have not left, and were neither replaced nor killed.
+    """
+    return [
+        member
+        for member in (state.current.member_ids if state.current is not None else ())
+        if state.suspects.get(member) in (Cause.LINK_CLOSED, Cause.SILENT, Cause.NO_READY)
+        and member not in state.departed
+        and not state.roster.is_replaced(member)
+    ]

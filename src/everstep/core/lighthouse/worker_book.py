@@ -1,0 +1,95 @@
+"""Records which agent runs which worker, which workers have ended, and which must be killed.
+
+A worker is known by its name (`worker_name` in agents.py), and an agent by the number of its link.
+agents.py writes the agents' reports into the book, and fencing.py the orders to kill. admission.py
+consults it when a process says Hello.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from everstep.core.lighthouse.late_restarts import LateRestarts
+from everstep.core.types import BoundedDict, MemberId
+
+# The maximum size of each table of past workers.
+KEPT_MAX = 10_000
+
+
+class WorkerBook:
+    """The workers and agents of one job. Its size is bounded."""
+
+    def __init__(self) -> None:
+        # For each worker, this is the link of the agent that runs it.
+        self.agent_of: dict[str, int] = {}
+        # For each agent's link, these are the workers that it runs.
+        self.workers_of: dict[int, tuple[str, ...]] = {}
+        # The workers that have ended, each with the cause. This includes workers that no Hello has
+        # named, because their Hello may still be on the way.
+        self._ended: dict[str, str] = BoundedDict(KEPT_MAX)
+        # For each worker that must be killed, the history that went on without it.
+        self._to_kill: dict[str, str] = BoundedDict(KEPT_MAX)
+        # After a failover: the members with a worker that no agent has reported yet (successor.py).
+        self.agent_not_heard_from: set[MemberId] = set()
+        self.late_restarts = LateRestarts()
+
+    def runs(self, link: int, workers: tuple[str, ...]) -> None:
+        """Note that the agent on this link runs exactly these workers."""
+        self.late_restarts.note_agent(link, connected=self.workers_of.keys())
+        self.agent_gone(link)
+        self.workers_of[link] = workers
+        self.agent_of.update(dict.fromkeys(workers, link))
+
+    def agent_gone(self, link: int) -> None:
+        for worker in self.workers_of.pop(link, ()):
+            # The agent may be back on another link already, and then that entry stays.
+            if self.agent_of.get(worker) == link:
+                del self.agent_of[worker]
+
+    def ended(self, worker: str, detail: str) -> bool:
+        """Note that the worker has ended. Returns False if that was known."""
+        self._to_kill.pop(worker, None)
+        self.agent_of.pop(worker, None)
+        if worker in self._ended or not worker:
+            return False
+        self._ended[worker] = detail or "cause unknown"
+        return True
+
+    def why_ended(self, workers: Sequence[str]) -> str:
+        """Return the cause for the lowest rank that has ended, or "" while all `workers` live."""
+        for rank, worker in enumerate(workers):
+            if worker in self._ended:
+                why = self._ended[worker]
+                return why if len(workers) == 1 else f"rank {rank}: {why}"
+        return ""
+
+    def condemn(self, workers: Iterable[str], history: str) -> list[str]:
+        """Mark these workers to be killed, and return those that still live.
+
+        An agent that is disconnected gets the order when it reconnects.
+        """
+        living = [worker for worker in workers if worker not in self._ended]
+        for worker in living:
+            self._to_kill[worker] = history
+        return living
+
+    def pardon(self, workers: Iterable[str]) -> None:
+        """Cancel the order to kill these workers, because they have said Hello.
+
+        An evicted member learns of its eviction from the answer, and starts over by itself.
+        """
+        for worker in workers:
+            self._to_kill.pop(worker, None)
+
+    def to_fence(self, workers: Iterable[str], history: str) -> list[str]:
+        """Return those of `workers` that `condemn` has marked to be killed in this history."""
+        return [worker for worker in workers if self._to_kill.get(worker) == history]
+
+    def job_ended(self, finishers: Iterable[str], now: float) -> None:
+        """Note the job's end, with the groups that have finished and the agents that are here."""
+        self.late_restarts.job_ended(finishers, self.workers_of.keys(), now)
+
+    def is_too_late(self, group: str, nonce: str, workers: Sequence[str], now: float) -> bool:
+        """Return whether this process is a late restart within a run that has already finished."""
+        # A process without an agent has the worker name "".
+        has_agent = any(workers)
+        agents = [self.agent_of.get(worker) for worker in workers] if has_agent else []
+        return self.late_restarts.is_too_late(group, nonce, agents, now)

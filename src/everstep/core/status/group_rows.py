@@ -1,0 +1,230 @@
+"""Builds one group's row in a job's summary: its state, the reason, and what happens next.
+
+summary.py calls `group_row` for each group that it lists. The functions here share these arguments:
+
+    record   what the events have told of the group (chronicle.py)
+    job      the job's raw status, whose entries the header of summary.py explains
+    member   the group's row in the raw status, or None if it is not connected
+    report   what the group's agents have reported (node_book.py)
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from everstep.core.commands import option_words
+from everstep.core.status import standstill
+from everstep.core.status.advice import Advice, advice, as_entries, restart_command
+from everstep.core.status.chronicle import WELL_STATES, GroupRecord, GroupState
+
+TIMELINE_MAX = 30
+# These are the counters of a recovery, each with the words that people see.
+RECOVERY_COUNTERS = (("retries", "retries"), ("digest_errors", "digest errors"))
+
+# This is one of the `jobs` in /api/v1/status, or a row of it.
+Job = Mapping[str, Any]
+
+
+def group_row(
+    record: GroupRecord, job_id: str, job: Job, at: float, *, member: Job | None, missed: Job | None
+) -> dict[str, object]:
+    """Return a group's row. `missed` is its entry in `job["missed"]`, if the job waits for it.
+
+    `at` is the current Unix time.
+    """
+    # The overrides replace entries of the default row, mostly its reason and its advice.
+    default_row = _default_row(record, member, job_id, job)
+    if missed is not None:
+        overrides = _missed_group_entries(missed, record, job, at)
+    elif member is not None and (why_kept_out := member.get("kept_out_for")):
+        next_advice = ("it waits; the job goes on without it",)
+        overrides = {"why": why_kept_out, **as_entries(next_advice)}
+    else:
+        report = _agent_report(job, record.name)
+        restart = restart_command(job_id, record.name) if report.get("can_restart") else None
+        overrides = standstill.of_group(record, member, report, restart, at)
+    return default_row | overrides
+
+
+def _default_row(
+    record: GroupRecord, member: Job | None, job_id: str, job: Job
+) -> dict[str, object]:
+    """Return every entry of a group's row, as it is if nothing special holds the group up."""
+    rendezvous = job["rendezvous"].get(record.name, {})
+    host = _host(record, member, rendezvous.get("machines", []))
+    doing = ""
+    if member is not None:
+        doing = member["section"] or member["activity"]
+    report = _agent_report(job, record.name)
+    step = report.get("step") or record.step
+    next_advice = _how_to_start(record, job_id, job) or (_what_next(record, member, job),)
+    return {
+        "name": record.name,
+        "state": record.state.value,
+        "is_well": record.state in WELL_STATES,
+        "since": round(record.since, 3),
+        "host": host,
+        # Show the job's step for all groups that train. They are at the same step, but their own
+        # heartbeats are up to half a second old, and would differ.
+        "step": job["pace"]["step"] if record.state is GroupState.TRAINING else step,
+        "doing": doing,
+        "restarts": record.restarts,
+        "restarts_max": record.restarts_max or rendezvous.get("restarts_max", 0),
+        "failure": record.failure,
+        "failed_at": round(record.failed_at, 3),
+        "log": record.log,
+        "has_last_words": bool(record.last_words),
+        "has_agent": _has_agent(record, job),
+        "can_restart": bool(report.get("can_restart")),
+        "is_given_up": record.state is GroupState.FAILED and report.get("exit_code") is not None,
+        "why": _why(record, job),
+        **as_entries(next_advice),
+        "turns": [
+            [round(at, 1), state.value] for at, state in list(record.timeline)[-TIMELINE_MAX:]
+        ],
+    }
+
+
+def _missed_group_entries(
+    missed: Job, record: GroupRecord, job: Job, at: float
+) -> dict[str, object]:
+    """Return what a group's row says while the job waits for that group."""
+    why = "it may hold the job's state, so the job waits for it"
+    row: dict[str, object] = {
+        "since": round(at - missed["for_s"], 3),
+        "why": f"{why} ({record.failure})" if record.failure else why,
+    }
+    # If the lighthouse itself has only just begun, a group's silence proves nothing yet.
+    if job.get("has_just_begun") and record.state is GroupState.SILENT:
+        row |= {"state": "expected", "why": "it has not reached the new lighthouse yet"}
+    if record.state is not GroupState.RESTARTING:
+        row |= as_entries((missed["next"],))
+    return row
+
+
+def _agent_report(job: Job, name: str) -> Job:
+    """Return what the group's agents have reported (node_book.py), which may be nothing."""
+    report: Job = job.get("agents", {}).get("groups", {}).get(name, {})
+    return report
+
+
+def _has_agent(record: GroupRecord, job: Job) -> bool:
+    rendezvous = job["rendezvous"].get(record.name)
+    return rendezvous is not None and rendezvous["nodes"] > 0 and not rendezvous["closed"]
+
+
+def _host(record: GroupRecord, member: Job | None, machines: list[str]) -> str:
+    """Return where a group runs. `gpu01 +3` means on gpu01 and on three more machines."""
+    if len(machines) > 1:
+        return f"{machines[0]} +{len(machines) - 1}"
+    if machines:
+        return machines[0]
+    if record.host or member is None:
+        return record.host
+    return str(member["host"])
+
+
+def _why(record: GroupRecord, job: Job) -> str:
+    """Return why the group is not training, or "" if there is nothing to explain."""
+    match record.state:
+        case GroupState.FAILED | GroupState.RESTARTING | GroupState.SILENT:
+            return record.failure or record.why
+        case GroupState.WAITING:
+            return job["choice"] or job["waits"] or "it is ready"
+        case GroupState.RIVAL:
+            return f"it trains apart from the others: {job['choice']}"
+        case GroupState.STARTING:
+            failed = f"it failed ({record.failure}), and " if record.failure else ""
+            return f"{failed}its processes are loading; its first step has not begun"
+        case GroupState.RECOVERING:
+            return "it copies the model's state from the groups that train"
+        case GroupState.LEAVING | GroupState.LEFT:
+            return _agent_report(job, record.name).get("why") or "it was asked to leave"
+    return ""
+
+
+def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
+    """Return advice on how to start a failed group, if it is given up or its agent is gone."""
+    report = _agent_report(job, record.name)
+    if record.state is not GroupState.FAILED:
+        return None
+    if record.agent_action:
+        # The agent has decided, and the group is FAILED instead of RESTARTING. So it was given up.
+        return _how_to_start_given_up(record, job_id, report)
+    if _has_agent(record, job):
+        # The agent may still restart the group.
+        return None
+    if not report:
+        # Only an agent's report tells the command that starts the group.
+        return None
+    gone = "no `everstep run` looks after it: if nothing else starts it again, run this"
+    return advice(gone, " on its node or on another: `", report["command"], "`")
+
+
+def _how_to_start_given_up(record: GroupRecord, job_id: str, report: Job) -> Advice:
+    """Return advice on how to start a group that its agent has given up. It reads like this:
+
+    `everstep run` does not start it again (REASON). Fix the cause. Then run `everstep restart ...`.
+    Or, at least a minute after the failure, run this on its node or on another: `everstep run ...`
+    """
+    options = option_words(rdzv_id=job_id, replica_group_id=record.name)
+    # The command is cut in two where `--lighthouse` is inserted when it is shown (advice.py).
+    command = report.get("command") or ("everstep run ", f" {options} SCRIPT")
+    then: Advice = ("Then",)
+    if report.get("can_restart"):
+        then = advice("Then run `", restart_command(job_id, record.name), "`. Or")
+    # The group's rendezvous stays closed for a minute (`closed_kept_s` in rendezvous_nodes.py), so
+    # the advice says to wait that long.
+    return advice(
+        f"`everstep run` does not start it again ({record.agent_action}). Fix the cause. ",
+        then,
+        ", at least a minute after the failure, run this on its node or on another: `",
+        command,
+        "`",
+    )
+
+
+def _what_next(record: GroupRecord, member: Job | None, job: Job) -> str:
+    """Return what happens next to the group by itself, or what the operator should do."""
+    match record.state:
+        case GroupState.FAILED if _has_agent(record, job):
+            return "`everstep run` is cleaning up, and will then say whether it restarts the group"
+        case GroupState.FAILED:
+            return (
+                "no `everstep run` looks after it: if nothing else starts it again, repeat the "
+                "command that started it, on its node or on another"
+            )
+        case GroupState.RESTARTING:
+            return f"`everstep run` starts it again: {record.agent_action}"
+        case GroupState.SILENT:
+            return "if it does not answer, the others go on without it"
+        case GroupState.STARTING:
+            return "it joins the others when its script begins the first step"
+        case GroupState.WAITING if not job["waits"] and not job["choice"]:
+            return "it enters at the next step boundary"
+        case GroupState.RECOVERING if member is not None and member["recovery"]:
+            return progress(member["recovery"])
+        case GroupState.LEFT:
+            return "nothing; start it again if you want it back"
+    return ""
+
+
+def progress(recovery: Mapping[str, Any]) -> str:
+    """Describe a member's recovery in one phrase, whether or not it has ended.
+
+    An example is `512 of 1074 MB, 431 MB/s, from 0#1, 1#2`. It ends with the members that send the
+    state, each as its group's name and incarnation.
+    """
+    done_mb = recovery["done_bytes"] / 1e6
+    total_mb = recovery["total_bytes"] / 1e6
+    mb_per_s = recovery["bytes_per_s"] / 1e6
+    donors = ", ".join(recovery["donors"]) or "nobody"
+    if not total_mb:
+        return f"asking {donors} for the state"
+    digits = 0 if total_mb >= 100 else 2
+    words = [
+        f"{done_mb:.{digits}f} of {total_mb:.{digits}f} MB",
+        f"{mb_per_s:.0f} MB/s",
+        f"from {donors}",
+    ]
+    words += [f"{label} {recovery[name]}" for name, label in RECOVERY_COUNTERS if recovery[name]]
+    return ", ".join(words)

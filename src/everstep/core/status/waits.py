@@ -1,0 +1,58 @@
+"""The entries of a job's raw status that say what the job waits for.
+
+`LighthouseMachine.status` joins them with those of overview.py. The sentences come from
+core/lighthouse/way_out.py. The entries are:
+
+    has_just_begun  The lighthouse has just started, and absent groups still have time to connect.
+    waits           What the job is waiting for, or "".
+    missed          The absent groups that it waits for, because they may hold its state.
+    strangers       The groups outside of the quorum that have said Hello with such state.
+    rivals          The states between which the operator has to choose.
+    choice          The text that asks for that choice, or "".
+"""
+
+import msgspec
+
+from everstep.core.lighthouse import way_out
+from everstep.core.lighthouse.founding import Founding
+from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.way_out import Rival
+
+
+def waits(
+    state: JobState, founding: Founding, rivals: list[Rival], now: float
+) -> dict[str, object]:
+    """Return the entries as plain JSON values."""
+    config = state.config
+    has_just_begun = way_out.has_just_begun(state, now)
+    return {
+        "has_just_begun": has_just_begun,
+        "waits": way_out.JUST_BEGUN if has_just_begun else _why_waiting(state, founding, now),
+        "missed": [
+            {
+                "group": group,
+                "for_s": round(max(0.0, now - since), 3),
+                "next": way_out.NOTHING_YET
+                if has_just_begun
+                else way_out.how_to_give_up(config, group),
+            }
+            for group, since in way_out.missed_groups(state, now).items()
+        ],
+        "strangers": [
+            {
+                "group": group,
+                "step": stranger.hello.report.step,
+                "is_training": not stranger.hello.report.is_unsettled,
+            }
+            for group, stranger in state.strangers.items()
+            if stranger.is_here(now)
+        ],
+        "rivals": [msgspec.structs.asdict(rival) for rival in rivals],
+        "choice": way_out.choice(config, rivals) if rivals else "",
+    }
+
+
+def _why_waiting(state: JobState, founding: Founding, now: float) -> str:
+    if state.round is not None:
+        return way_out.describe_missed(state, now) or state.round.why_undecided
+    return founding.why_nothing_begins(now) or founding.why_waiting
