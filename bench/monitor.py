@@ -24,7 +24,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from everstep.core.hangs.hang import Finding, HangPolicy
+from everstep.core.hangs.clocks import HangPolicy
+from everstep.core.hangs.findings import Finding
 from everstep.core.hangs.limits import HEARTBEAT, LimitPolicy
 from everstep.monitor.events import RankHung
 from everstep.monitor.reader import Monitor, MonitorSettings

@@ -23,7 +23,7 @@ from everstep.core import messages, types
 from everstep.core.lighthouse import agents, roster, worker_book
 from everstep.core.lighthouse.decision import resolve
 from everstep.core.member import replica
-from everstep.core.member.replica_state import TRANSITIONS, Transition
+from everstep.core.member.transitions import TRANSITIONS, Transition
 from everstep.core.rendezvous import node as nodes
 from everstep.core.rendezvous import rendezvous_nodes
 from everstep.core.types import Action, LineageEntry, MemberId, Phase, QuorumId, Report, genesis

@@ -3,30 +3,31 @@
 What the ranks tell each other is delivered and written down as the rest is; a follower that is held hears nothing.
 """
 
+from everstep.core.member.attempts import Outcome
 from everstep.core.member.follower import Follower
-from everstep.core.member.leader import Leader
-from everstep.core.member.replica_events import (
-    Applied,
-    Apply,
-    AskToLeave,
-    Ballot,
+from everstep.core.member.group_messages import (
     Began,
-    CollectiveFailed,
     Decided,
     FromRank,
-    Leave,
-    Outcome,
     RankBeat,
     RankDid,
     RankFroze,
-    ReadyToJoin,
-    ReplicaConfig,
-    ReplicaEvent,
-    StateRecovered,
     StepKey,
     ToFollower,
-    UnitReduced,
     View,
+)
+from everstep.core.member.leader import Leader
+from everstep.core.member.moves import Apply, Ballot
+from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.member.replica_events import (
+    Applied,
+    AskToLeave,
+    CollectiveFailed,
+    Leave,
+    ReadyToJoin,
+    ReplicaEvent,
+    StateRecovered,
+    UnitReduced,
 )
 from everstep.core.member.replica_state import ReplicaState
 from everstep.core.messages import Effect, Sever, Tell

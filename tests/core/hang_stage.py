@@ -16,18 +16,11 @@
 
 import dataclasses
 
-from everstep.core.hangs.hang import (
-    Cleared,
-    Clock,
-    Finding,
-    HangJudge,
-    HangPolicy,
-    Hung,
-    Section,
-    Suspected,
-    View,
-)
+from everstep.core.hangs.clocks import Clock, HangPolicy
+from everstep.core.hangs.findings import Cleared, Finding, Hung, Suspected
+from everstep.core.hangs.hang import HangJudge
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Observed
+from everstep.core.hangs.rank_view import Section, View
 
 KEYS = {"heartbeat": HEARTBEAT, "outside": OUTSIDE}
 

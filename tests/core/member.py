@@ -2,13 +2,13 @@
 
 import copy
 
+from everstep.core.member.moves import Ballot
 from everstep.core.member.replica import Replica
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import (
-    Ballot,
     BarrierEnded,
     LinkUp,
     ReadyToJoin,
-    ReplicaConfig,
     ReplicaEvent,
     UnitReduced,
 )

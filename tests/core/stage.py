@@ -16,12 +16,12 @@ from everstep.core.lighthouse.lighthouse import (
     LinkMessage,
     StartNewHistory,
 )
+from everstep.core.member.moves import Ballot, Build, VoteCast
 from everstep.core.member.replica import Replica
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import (
     AskToLeave,
-    Ballot,
     BarrierEnded,
-    Build,
     CollectiveFailed,
     Compared,
     Difference,
@@ -29,11 +29,9 @@ from everstep.core.member.replica_events import (
     LinkDown,
     LinkUp,
     ReadyToJoin,
-    ReplicaConfig,
     ReplicaEvent,
     StateRecovered,
     UnitReduced,
-    VoteCast,
     VoteEnded,
 )
 from everstep.core.member.replica_state import ReplicaState

@@ -2,17 +2,10 @@
 
 import pytest
 
+from everstep.core.member.group_messages import FromRank, RankDid, StepKey
 from everstep.core.member.leader import Leader
-from everstep.core.member.replica_events import (
-    BarrierEnded,
-    FromRank,
-    Leave,
-    LinkUp,
-    RankDid,
-    ReadyToJoin,
-    ReplicaConfig,
-    StepKey,
-)
+from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.member.replica_events import BarrierEnded, Leave, LinkUp, ReadyToJoin
 from everstep.core.messages import Notice, Switch, full_list
 from everstep.core.recovery import Claim
 from everstep.core.types import Action, genesis

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.core.hangs.hang import POLL_MIN_S, Hung
+from everstep.core.hangs.findings import Hung
+from everstep.core.hangs.hang import POLL_MIN_S
 from everstep.core.hangs.limits import (
     HEARTBEAT,
     INTERVALS_MIN,

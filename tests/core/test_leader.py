@@ -1,22 +1,18 @@
 """A leader and its followers leave the job at the same point of a step."""
 
+from everstep.core.member.group_messages import FromRank, RankDid, StepKey, View
 from everstep.core.member.leader import Leader
+from everstep.core.member.moves import Ballot, Build
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import (
     AskToLeave,
-    Ballot,
     BarrierEnded,
-    Build,
     CollectiveFailed,
     Compared,
     Difference,
-    FromRank,
-    RankDid,
     ReadyToJoin,
-    ReplicaConfig,
-    StepKey,
     TrainAlone,
     UnitReduced,
-    View,
     VoteEnded,
 )
 from everstep.core.messages import Tell

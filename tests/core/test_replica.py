@@ -4,33 +4,25 @@ import copy
 
 import pytest
 
+from everstep.core.member.group_messages import FromRank, RankDid, View
 from everstep.core.member.leader import Leader
+from everstep.core.member.moves import Build, Compare, Recover, Reduce, Vote, VoteCast, Wait
 from everstep.core.member.replica import FAILED_AGAIN_S
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import (
     AskToLeave,
     BarrierEnded,
-    Build,
     CollectiveFailed,
-    Compare,
     Compared,
     Difference,
-    FromRank,
     Leave,
     LinkDown,
-    RankDid,
     ReadyToJoin,
-    Recover,
-    Reduce,
-    ReplicaConfig,
     ReplicaEvent,
     StateRecovered,
     TrainAlone,
     UnitReduced,
-    View,
-    Vote,
-    VoteCast,
     VoteEnded,
-    Wait,
 )
 from everstep.core.messages import (
     BETWEEN,

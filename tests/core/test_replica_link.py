@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 import pytest
 
+from everstep.core.member.moves import Build, Wait
 from everstep.core.member.replica_events import (
     BarrierEnded,
-    Build,
     CollectiveFailed,
     Compared,
     Difference,
@@ -16,7 +16,6 @@ from everstep.core.member.replica_events import (
     ReplicaEvent,
     UnitReduced,
     VoteEnded,
-    Wait,
 )
 from everstep.core.messages import (
     Failed,

@@ -349,10 +349,10 @@ def test_a_stranger_is_not_advised_to_give_up_peers_that_may_still_connect() -> 
     job = Job("a", "b")
     job.blackout(GONE)
     job.ask("a")
-    assert "has just started or moved" in job.actors["a"].replica._stranger_because
+    assert "has just started or moved" in job.actors["a"].replica._link.stranger_because
     job.do("wait 10")
     job.ask("a")
-    assert "`everstep drain b" in job.actors["a"].replica._stranger_because
+    assert "`everstep drain b" in job.actors["a"].replica._link.stranger_because
 
 
 def test_a_member_without_state_is_advised_only_once_the_holder_has_had_its_time() -> None:

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from everstep.core.failover.council import CouncilConfig
+from everstep.core.failover.council_inputs import CouncilConfig
 from everstep.core.failover.letters import Peer
 from everstep.launcher import embedded
 from everstep.lighthouse.failover import FailoverNode, new_agent_id

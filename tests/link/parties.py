@@ -14,13 +14,8 @@ import aiohttp
 from aiohttp import web
 
 from everstep.core.member.replica import Replica
-from everstep.core.member.replica_events import (
-    LinkDown,
-    LinkUp,
-    ReadyToJoin,
-    ReplicaConfig,
-    ReplicaEvent,
-)
+from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.member.replica_events import LinkDown, LinkUp, ReadyToJoin, ReplicaEvent
 from everstep.core.messages import (
     Effect,
     Heartbeat,

@@ -9,7 +9,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
 
-from everstep.core.hangs.hang import Finding, HangPolicy
+from everstep.core.hangs.clocks import HangPolicy
+from everstep.core.hangs.findings import Finding
 from everstep.core.hangs.limits import LimitPolicy
 from everstep.monitor.events import RankHung
 from everstep.monitor.reader import Monitor, MonitorSettings

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.core.hangs.hang import Cleared, Finding, Suspected
+from everstep.core.hangs.findings import Cleared, Finding, Suspected
 from everstep.monitor.events import ControlRequested, RankHung, WorkloadAction
 from everstep.monitor.processes import process
 from everstep.monitor.reader import Monitor

@@ -13,7 +13,8 @@ A forced lead gives C2 up, so the entries that come of each are checked by thems
 import dataclasses
 import random
 
-from everstep.core.failover.council import Council, CouncilConfig, ForceLead, Leave, NoAnswer
+from everstep.core.failover.council import Council
+from everstep.core.failover.council_inputs import CouncilConfig, ForceLead, Leave, NoAnswer
 from everstep.core.failover.letters import JobPhase, Peer
 from everstep.core.failover.raft import Raft
 from everstep.core.failover.voters import VOTERS_MAX

@@ -8,7 +8,8 @@ node learns of another leader. Until then, a link to a lighthouse that is lost j
 import dataclasses
 import random
 
-from everstep.core.failover.council import Council, ForceLead
+from everstep.core.failover.council import Council
+from everstep.core.failover.council_inputs import ForceLead
 from everstep.core.failover.raft import Raft
 from everstep.core.lighthouse.successor import Successor
 from everstep.core.messages import LinkClosed

@@ -2,17 +2,11 @@
 
 from typing import TYPE_CHECKING
 
+from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.follower import Follower
+from everstep.core.member.group_messages import FromRank, GroupEnds, RankBeat, RankDid
 from everstep.core.member.leader import Leader
-from everstep.core.member.replica_events import (
-    AskToLeave,
-    Beginning,
-    FromRank,
-    GroupEnds,
-    Outcome,
-    RankBeat,
-    RankDid,
-)
+from everstep.core.member.replica_events import AskToLeave
 from tests.simulator.checkers import Weights
 from tests.simulator.ranks import RankParty
 

@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from everstep.core.member.replica_events import Recover
+from everstep.core.member.moves import Recover
 from everstep.core.types import MemberId
 from tests.simulator.checkers import Loan, Memory, Weights
 

@@ -2,17 +2,10 @@
 
 from typing import TYPE_CHECKING
 
+from everstep.core.member.moves import Build, Compare, Recover, Reduce, Return, Vote
 from everstep.core.member.replica import Replica
-from everstep.core.member.replica_events import (
-    Build,
-    Compare,
-    Recover,
-    Reduce,
-    ReplicaConfig,
-    Return,
-    Returned,
-    Vote,
-)
+from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.member.replica_events import Returned
 from everstep.core.messages import Activity
 from everstep.core.recovery import Claim
 from everstep.core.types import Quorum

@@ -4,23 +4,9 @@ import abc
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from everstep.core.member.replica_events import (
-    Applied,
-    Apply,
-    AttemptId,
-    Beginning,
-    Build,
-    Compare,
-    Leave,
-    Move,
-    Outcome,
-    Recover,
-    Reduce,
-    Return,
-    Returned,
-    StateRecovered,
-    Vote,
-)
+from everstep.core.member.attempts import AttemptId, Beginning, Outcome
+from everstep.core.member.moves import Apply, Build, Compare, Move, Recover, Reduce, Return, Vote
+from everstep.core.member.replica_events import Applied, Leave, Returned, StateRecovered
 from everstep.core.messages import Activity
 from everstep.core.types import Lineage, Quorum
 from tests.simulator.checkers import Violation, Weights

@@ -19,15 +19,9 @@ from everstep.core.lighthouse.proposals import Proposer
 from everstep.core.lighthouse.roster import Peer
 from everstep.core.lighthouse.strangers import Strangers
 from everstep.core.lighthouse.stuck_members import StuckMembers
+from everstep.core.member.moves import Ballot, Build, Move, VoteCast
 from everstep.core.member.replica import Replica
-from everstep.core.member.replica_events import (
-    Ballot,
-    Build,
-    Move,
-    ReplicaEvent,
-    VoteCast,
-    VoteEnded,
-)
+from everstep.core.member.replica_events import ReplicaEvent, VoteEnded
 from everstep.core.messages import (
     Adopted,
     Cause,

@@ -1,6 +1,7 @@
 """Councils that each lack one rule. The checks of councils.py and failovers.py must catch them."""
 
 from everstep.core.failover.council import Council
+from everstep.core.failover.job_endpoints import JobEndpoints
 from everstep.core.failover.raft import Raft
 from everstep.core.lighthouse.successor import Successor
 from tests.simulator.councils import Cluster
@@ -62,14 +63,26 @@ class NeverGivesWay(Council):
         return not self.id and super()._gives_way_to(council, view)
 
 
-class TakesAnyJobForItsOwn(Council):
-    def _is_of_this_job(self, view):
+class _EndpointsOfAnyJob(JobEndpoints):
+    def is_of_this_job(self, view):
         return True
 
 
-class KnowsOnlyItsOwnEndpoints(Council):
-    def _note_endpoints(self, view):
+class TakesAnyJobForItsOwn(Council):
+    def __init__(self, config, now, raft_type=Raft):
+        super().__init__(config, now, raft_type)
+        self._endpoints = _EndpointsOfAnyJob(config)
+
+
+class _OwnEndpointsOnly(JobEndpoints):
+    def learn_from(self, view):
         pass
+
+
+class KnowsOnlyItsOwnEndpoints(Council):
+    def __init__(self, config, now, raft_type=Raft):
+        super().__init__(config, now, raft_type)
+        self._endpoints = _OwnEndpointsOnly(config)
 
 
 class KeepsIdsOverRestarts(Cluster):

@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 
-from everstep.core.member.replica_events import Recover, Reduce, StateRecovered
+from everstep.core.member.moves import Recover, Reduce
+from everstep.core.member.replica_events import StateRecovered
 from everstep.core.recovery import Claim
 from everstep.core.types import MemberId, Quorum, QuorumId
 from tests.simulator.checkers import Weights

@@ -2,10 +2,13 @@
 
 import msgspec
 
+from everstep.core.member.moves import Ballot, VoteCast
+from everstep.core.member.partial import Standing
+from everstep.core.member.proposals import Proposals
 from everstep.core.member.replica import Replica
-from everstep.core.member.replica_events import Ballot, VoteCast
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.recovery import Claim
-from everstep.core.types import Quorum, Report
+from everstep.core.types import Quorum, QuorumId, Report
 from tests.simulator.catching_up import CatchUp
 
 
@@ -39,9 +42,17 @@ class CountsPartialMembers(Replica):
         return msgspec.structs.replace(super()._claim(), min_replicas=1)
 
 
+class _TakesEveryMemberForWhole(Proposals):
+    def choose(
+        self, quorum: Quorum, partial: dict[int, Standing], *, ends_iteration: bool
+    ) -> QuorumId:
+        return super().choose(quorum, {}, ends_iteration=ends_iteration)
+
+
 class LeavesOnlyPartialMembers(Replica):
-    def _keeps_a_whole_member(self, proposal: Quorum) -> bool:
-        return True
+    def __init__(self, config: ReplicaConfig) -> None:
+        super().__init__(config)
+        self._proposals = _TakesEveryMemberForWhole()
 
 
 class SaysThatNothingCommitted(Replica):

@@ -2,20 +2,12 @@
 
 import msgspec
 
+from everstep.core.member.attempts import Beginning
 from everstep.core.member.follower import Follower
+from everstep.core.member.group_messages import RankEvent, StepKey, ToFollower, View
 from everstep.core.member.leader import Leader
-from everstep.core.member.replica_events import (
-    Ballot,
-    Beginning,
-    RankEvent,
-    ReplicaEvent,
-    StateRecovered,
-    StepKey,
-    ToFollower,
-    UnitReduced,
-    View,
-    VoteCast,
-)
+from everstep.core.member.moves import Ballot, VoteCast
+from everstep.core.member.replica_events import ReplicaEvent, StateRecovered, UnitReduced
 from everstep.core.messages import Effect, Sever
 from everstep.core.recovery import Claim, RecoveryPlan
 from everstep.core.types import Quorum

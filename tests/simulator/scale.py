@@ -12,18 +12,16 @@ import msgspec
 
 from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
+from everstep.core.member.moves import Ballot, Build, Recover
 from everstep.core.member.replica import Replica
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import (
-    Ballot,
     BarrierEnded,
-    Build,
     CollectiveFailed,
     Leave,
     LinkDown,
     LinkUp,
     ReadyToJoin,
-    Recover,
-    ReplicaConfig,
     StateRecovered,
     UnitReduced,
     VoteEnded,

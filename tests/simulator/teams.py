@@ -8,14 +8,9 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from everstep.core.member.replica_events import (
-    AttemptId,
-    Beginning,
-    FromRank,
-    GroupEnds,
-    Outcome,
-    ReplicaConfig,
-)
+from everstep.core.member.attempts import AttemptId, Beginning, Outcome
+from everstep.core.member.group_messages import FromRank, GroupEnds
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import Lineage, RefusalCode, natural_key
 from tests.simulator.checkers import Violation, Weights
 from tests.simulator.group_rank import GroupRank

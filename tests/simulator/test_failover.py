@@ -2,7 +2,8 @@
 
 import pytest
 
-from everstep.core.failover.council import Council, CouncilConfig, ForceLead
+from everstep.core.failover.council import Council
+from everstep.core.failover.council_inputs import CouncilConfig, ForceLead
 from everstep.core.failover.letters import JobPhase, Letter, Peer, View
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from tests.simulator import sabotaged_councils as sabotaged

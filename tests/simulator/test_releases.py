@@ -9,7 +9,7 @@ from everstep.core.lighthouse.founding import Founding
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.proposals import Proposer
 from everstep.core.lighthouse.roster import Peer
-from everstep.core.member.replica_events import ReplicaConfig
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import Quorum
 from tests.simulator.checkers import Violation, Weights
 from tests.simulator.process import Process

@@ -3,19 +3,17 @@
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from everstep.core.member.moves import Ballot, Recover, VoteCast
 from everstep.core.member.partial import Setback, Standing
 from everstep.core.member.replica_events import (
-    Ballot,
     BarrierEnded,
     CollectiveFailed,
     Compared,
     Difference,
-    Recover,
     ReplicaEvent,
     StateRecovered,
     StepAside,
     UnitReduced,
-    VoteCast,
     VoteEnded,
 )
 from everstep.core.messages import Activity

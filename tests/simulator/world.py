@@ -11,7 +11,7 @@ from everstep.core.member.follower import Follower
 from everstep.core.member.leader import Leader
 from everstep.core.member.partial import SETBACKS_MAX
 from everstep.core.member.replica import Replica
-from everstep.core.member.replica_events import ReplicaConfig
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.messages import Cause, Log
 from everstep.core.types import MemberId, Quorum, QuorumId
 from tests.simulator.agents import Agents

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 import everstep as es
-from everstep.core.member.replica_events import ReplicaConfig
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.engine.group_presence import EXIT_GRACE_S, FollowerPresence, make_presence
 from everstep.engine.presence import Presence
 from everstep.engine.rank_exchange import RankExchange

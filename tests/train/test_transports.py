@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from everstep.core.member.replica_events import ReplicaConfig
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.messages import Sever
 from everstep.core.types import QuorumId
 from everstep.engine.presence import Presence

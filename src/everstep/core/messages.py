@@ -487,7 +487,7 @@ class JournalRecord(msgspec.Struct, frozen=True):
 
 
 class Tell(msgspec.Struct, frozen=True):
-    """Send a message within a replica group (member/replica_events.py).
+    """Send a message within a replica group (member/group_messages.py).
 
     The leader's message goes to every follower, and a follower's goes to the leader.
     """

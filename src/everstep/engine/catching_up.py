@@ -25,8 +25,10 @@ import dataclasses
 import time
 from collections.abc import Sequence
 
+from everstep.core.member.attempts import Beginning, Outcome
+from everstep.core.member.moves import Recover
 from everstep.core.member.partial import Setback, Standing
-from everstep.core.member.replica_events import Beginning, Outcome, Recover, StepAside
+from everstep.core.member.replica_events import StepAside
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport
 from everstep.core.types import QuorumId
 from everstep.engine.background_fetch import BackgroundFetch

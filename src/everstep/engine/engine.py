@@ -32,7 +32,7 @@ from torch.utils.hooks import RemovableHandle
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.torch_private import backward_pass_id
 from everstep.core.member.partial import Setback
-from everstep.core.member.replica_events import ReplicaConfig
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.advice import BETWEEN_STEPS, SKIPPED, Advice
 from everstep.engine.comparison import Comparison

@@ -16,7 +16,7 @@ import sys
 from types import CodeType, FrameType
 from typing import Any
 
-from everstep.core.member.replica import JOINER_WAIT_STEPS_MAX
+from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
 
 # The next entrance is predicted only if the last iterations, up to this many, were equally long.
 LENGTHS_KEPT = 3

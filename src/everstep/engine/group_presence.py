@@ -21,21 +21,19 @@ from collections.abc import Callable
 
 from everstep.collectives.store import HostedStore
 from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX
+from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.follower import Follower
-from everstep.core.member.leader import Leader
-from everstep.core.member.replica_events import (
-    AskToLeave,
-    Beginning,
+from everstep.core.member.group_messages import (
     FromRank,
     GroupEnds,
-    Leave,
-    Outcome,
     RankBeat,
     RankDid,
-    ReplicaConfig,
     ToFollower,
     ToLeader,
 )
+from everstep.core.member.leader import Leader
+from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.member.replica_events import AskToLeave, Leave
 from everstep.core.messages import Goodbye
 from everstep.core.types import QuorumId, joined
 from everstep.engine.leader_address import STARTUP_MARGIN_S, LeaderAddress

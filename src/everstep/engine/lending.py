@@ -18,8 +18,8 @@ from collections.abc import Mapping
 
 import torch
 
+from everstep.core.member.attempts import AttemptId, Beginning
 from everstep.core.member.partial import Standing
-from everstep.core.member.replica_events import AttemptId, Beginning
 from everstep.core.types import QuorumId
 from everstep.engine.comparison import Comparison
 from everstep.engine.live_state import LiveState

@@ -6,7 +6,7 @@ step, in the quorum's order: the main rank is rank 0 of the first of these group
 
 from collections.abc import Sequence
 
-from everstep.core.member.replica_events import Beginning
+from everstep.core.member.attempts import Beginning
 from everstep.core.types import Lineage, MemberId, genesis
 from everstep.engine.presence import Presence
 from everstep.settings.config import ManagerSettings

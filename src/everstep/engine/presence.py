@@ -31,17 +31,16 @@ from everstep.collectives.process_group import ReconfigurableProcessGroup
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX, worker_name
+from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica
+from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import (
     AskToLeave,
-    Beginning,
     CollectiveFailed,
     Leave,
     LinkDown,
     LinkUp,
-    Outcome,
-    ReplicaConfig,
     ReplicaEvent,
     TrainAlone,
 )

@@ -15,8 +15,9 @@ from typing import NoReturn
 import torch
 
 from everstep.collectives.votes import ProcessGroupWithVotes
+from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.partial import Setback, Standing
-from everstep.core.member.replica_events import Beginning, Outcome, StepAside
+from everstep.core.member.replica_events import StepAside
 from everstep.core.types import Quorum
 from everstep.engine.comparison import TEXT_BYTES
 from everstep.engine.own_count import script_line

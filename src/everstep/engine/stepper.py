@@ -23,23 +23,19 @@ import dataclasses
 import time
 from collections.abc import Callable
 
-from everstep.core.member.replica_events import (
-    Applied,
+from everstep.core.member.attempts import Beginning, Outcome
+from everstep.core.member.moves import (
     Apply,
-    Beginning,
     Build,
     Compare,
     Move,
-    Outcome,
-    ReadyToJoin,
     Recover,
     Reduce,
     Return,
-    Returned,
-    UnitReduced,
     Vote,
     Wait,
 )
+from everstep.core.member.replica_events import Applied, ReadyToJoin, Returned, UnitReduced
 from everstep.core.messages import Activity
 from everstep.core.types import Quorum
 from everstep.engine.buckets import GradientReduction

@@ -10,8 +10,9 @@ for them. The bytes travel on the transport's own threads (recovery/transport.py
 
 import time
 
+from everstep.core.member.moves import Recover
 from everstep.core.member.partial import Setback
-from everstep.core.member.replica_events import CollectiveFailed, Recover, StateRecovered, StepAside
+from everstep.core.member.replica_events import CollectiveFailed, StateRecovered, StepAside
 from everstep.core.recovery import RecoveryReport
 from everstep.engine.catching_up import CatchUp
 from everstep.engine.fetch_watch import first_line, reporting_progress

@@ -12,7 +12,7 @@ import contextlib
 import time
 from collections.abc import Iterator
 
-from everstep.core.member.replica_events import Move
+from everstep.core.member.moves import Move
 from everstep.core.member.replica_state import ReplicaState
 from everstep.core.messages import Activity
 from everstep.core.status.ledger import Spent

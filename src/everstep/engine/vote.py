@@ -9,8 +9,9 @@ sent the same value.
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from everstep.core.member.moves import VoteCast
 from everstep.core.member.partial import Standing
-from everstep.core.member.replica_events import VoteCast, VoteEnded
+from everstep.core.member.replica_events import VoteEnded
 from everstep.core.types import QuorumId
 from everstep.engine.comparison import are_equal, extremes
 

@@ -11,8 +11,9 @@ A *partial* member follows the steps while it copies the state (running_along.py
 import dataclasses
 from collections.abc import Callable
 
+from everstep.core.member.attempts import Beginning
+from everstep.core.member.moves import Ballot, VoteCast
 from everstep.core.member.partial import Standing
-from everstep.core.member.replica_events import Ballot, Beginning, VoteCast
 from everstep.core.messages import Effect
 from everstep.core.types import Quorum
 from everstep.engine.comparison import NOTHING, Comparison

@@ -21,7 +21,7 @@ import logging
 import time
 from collections.abc import Iterator
 
-from everstep.core.failover.council import CouncilConfig
+from everstep.core.failover.council_inputs import CouncilConfig
 from everstep.core.failover.letters import JobPhase, Peer
 from everstep.core.types import host_and_port, joined
 from everstep.errors import LighthouseUnreachable

@@ -9,7 +9,7 @@ import logging
 import time
 from collections.abc import Callable
 
-from everstep.core.hangs.hang import Cleared, Finding, Suspected
+from everstep.core.hangs.findings import Cleared, Finding, Suspected
 from everstep.core.hangs.stacks import cut
 from everstep.core.rendezvous.node_messages import RankNews, RankReport
 from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from everstep.core.hangs.hang import HangPolicy
+from everstep.core.hangs.clocks import HangPolicy
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy
 from everstep.core.lighthouse.agents import WORKERS_MAX
 from everstep.core.rendezvous.node_messages import NodeSpec

@@ -20,7 +20,8 @@ from pathlib import Path
 
 import msgspec
 
-from everstep.core.hangs.hang import Clock, Hung, Mechanism
+from everstep.core.hangs.clocks import Clock, Mechanism
+from everstep.core.hangs.findings import Hung
 from everstep.core.hangs.stalls import StallJudge, StallPolicy
 from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
 from everstep.core.status.node_news import NodeNews, Stall

@@ -21,7 +21,8 @@ from typing import Any, TypeVar
 
 from aiohttp import web
 
-from everstep.core.failover.council import Council, CouncilConfig, Event, ForceLead, Leave
+from everstep.core.failover.council import Council
+from everstep.core.failover.council_inputs import CouncilConfig, Event, ForceLead, Leave
 from everstep.core.failover.letters import JobPhase, Letter, Peer, Post
 from everstep.core.messages import JournalRecord
 from everstep.lighthouse.app import START_TIMEOUT_S, STOP_TIMEOUT_S, Lighthouse, run_until_complete

@@ -4,7 +4,7 @@ The *leader* is rank 0 of the group, and the *followers* are its other ranks.
 
 Each follower has one connection, which is never reopened. First both ends prove that they know the
 group's key (net/peer_auth.py). The key consists of the job token and a secret that the leader has
-published with its address. Then the ends exchange the messages of core/member/replica_events.py in
+published with its address. Then the ends exchange the messages of core/member/group_messages.py in
 frames (net/frames.py). The leader serves its connections with net/frame_server.py.
 
 When a connection ends, the rank at its other end counts as dead, and the handler is told once.
@@ -21,7 +21,7 @@ from typing import Protocol
 import msgspec
 
 from everstep import __version__
-from everstep.core.member.replica_events import RankBeat, ToFollower, ToLeader
+from everstep.core.member.group_messages import RankBeat, ToFollower, ToLeader
 from everstep.core.types import joined
 from everstep.net import fork_guard
 from everstep.net.frame_server import Connection, FrameServer

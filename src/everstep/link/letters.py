@@ -27,7 +27,7 @@ from collections.abc import Callable, Coroutine
 
 import msgspec
 
-from everstep.core.failover.council import NoAnswer
+from everstep.core.failover.council_inputs import NoAnswer
 from everstep.core.failover.letters import Letter
 from everstep.core.types import OrderedSet, host_and_port
 from everstep.link.dial import describe_error

@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from everstep.core.hangs.hang import Hung
+from everstep.core.hangs.findings import Hung
 from everstep.core.hangs.stacks import waits_for_others
 from everstep.monitor.events import RankHung
 from everstep.monitor.processes import dump, dump_all

@@ -1,7 +1,7 @@
 """Defines a script's requests to its agent, and the events that the rank monitor reports.
 
 The *agent* is the node's `everstep run` process. A *finding* is an event about one rank, which the
-monitor reports to the agent. Two more findings, Suspected and Cleared, are in core/hangs/hang.py.
+monitor reports to the agent. The findings Suspected and Cleared are in core/hangs/findings.py.
 A rank's number here is the monitor's id for its process (reader.py), not its rank in torch.
 """
 
@@ -9,7 +9,8 @@ import enum
 
 import msgspec
 
-from everstep.core.hangs.hang import Clock, Finding
+from everstep.core.hangs.clocks import Clock
+from everstep.core.hangs.findings import Finding
 from everstep.core.hangs.stacks import main_thread, own_line
 
 # The reason of a script's request is cut to this length.

@@ -8,8 +8,8 @@ name and thread. The W_* constants are indexes into the header, and the R_* cons
 
 from typing import NamedTuple
 
-from everstep.core.hangs.hang import Section, View
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, Observed, merge
+from everstep.core.hangs.rank_view import Section, View
 from everstep.monitor import page
 from everstep.monitor.page import ROW_WORDS, ROWS_MAX, Words, row_start
 

@@ -25,7 +25,9 @@ from typing import Any
 
 import msgspec
 
-from everstep.core.hangs.hang import Finding, HangJudge, HangPolicy, Hung
+from everstep.core.hangs.clocks import HangPolicy
+from everstep.core.hangs.findings import Finding, Hung
+from everstep.core.hangs.hang import HangJudge
 from everstep.monitor import page
 from everstep.monitor.ending import RankTerminator
 from everstep.monitor.events import REASON_CHARS_MAX, ControlRequested, WorkloadAction

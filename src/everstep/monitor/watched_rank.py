@@ -4,7 +4,8 @@ import dataclasses
 from collections.abc import Callable
 from typing import Protocol
 
-from everstep.core.hangs.hang import Finding, View
+from everstep.core.hangs.findings import Finding
+from everstep.core.hangs.rank_view import View
 from everstep.monitor.page_reader import PageReader
 from everstep.monitor.processes import StackSource
 from everstep.monitor.processes import process as read_from_proc

@@ -8,21 +8,24 @@ rules are V1 to V11 of docs/protocol.md. This file adds what Raft leaves to its 
     founding      If none answers, the agent at the endpoint creates a council (search.py).
     inviting      A leader polls the endpoints and lost nodes, so that a new agent there finds it.
     giving way    If two councils meet, one whose job holds no state yet merges into the other.
-    other jobs    Jobs with the same token and id are told apart by their endpoints.
+    other jobs    Jobs with the same token and id are told apart (job_endpoints.py).
     the voters    A leader replaces voters that are gone or leaving (voters.py).
-    forcing       One agent takes the lead of a council that has lost its majority for good.
+    forcing       One agent takes the lead of a council that has lost its majority (forcing.py).
 
 Agents send each other *letters* (letters.py). To poll an agent is to send it a `View`, which says
 what the sender knows of its council. The answer is a `View` too.
+
+lighthouse/failover.py feeds the machine its events (council_inputs.py), and sends the letters.
 """
 
-import dataclasses
-import hashlib
 from typing import NamedTuple
 
 import msgspec
 
 from everstep.core.failover.attendance import Attendance
+from everstep.core.failover.council_inputs import CouncilConfig, Event, ForceLead, Leave, NoAnswer
+from everstep.core.failover.forcing import RollCall, forced_term
+from everstep.core.failover.job_endpoints import JobEndpoints
 from everstep.core.failover.letters import (
     Entry,
     JobPhase,
@@ -38,7 +41,7 @@ from everstep.core.failover.raft import Outgoing, Raft
 from everstep.core.failover.search import Search
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.core.messages import JournalRecord
-from everstep.core.types import BoundedDict, BoundedSet, OrderedSet, host_and_port
+from everstep.core.types import BoundedDict, BoundedSet
 
 # The interval at which an agent polls its leader. While the leader is silent, the agent polls every
 # address that it knows, at half this interval.
@@ -49,58 +52,8 @@ INVITE_S = 1.0
 # the council lives on with other voters, its leader has invited this agent by then.
 FORCE_AFTER_S = 3.0
 # An agent remembers at most this many addresses of each kind.
-ABSENT_MAX = 16
 HINTS_MAX = 16
-ENDPOINTS_MAX = 64
 OTHER_JOBS_MAX = 16
-# A forced lead raises the term past the next multiple of this number. An election raises the term
-# by only one, so the old council's elections never catch up.
-TERMS_PER_ERA = 1 << 32
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class CouncilConfig:
-    """This agent's identity, and the addresses (host:port) where it looks for the others."""
-
-    me: Peer
-    # The addresses in `--rdzv-endpoint`. Other nodes usually have the same, but need not.
-    endpoints: tuple[str, ...]
-    # The addresses of the job's nodes, as the scheduler lists them.
-    listed: tuple[str, ...] = ()
-    # This node has seen the job's voters at these addresses.
-    remembered: tuple[str, ...] = ()
-    # How long this agent waits before it may found a council. It is None if the agent listens at no
-    # endpoint. Such an agent neither founds a council nor forces the lead of its own accord.
-    founds_after_s: float | None = None
-    # Whether this agent is willing to be a voter.
-    volunteers: bool = True
-    # The id of a council with which this node has already finished the job. Its last agents may
-    # still be ending, and this agent does not join it again.
-    finished_with: str = ""
-
-    @property
-    def is_at_endpoint(self) -> bool:
-        return self.founds_after_s is not None
-
-
-class NoAnswer(msgspec.Struct, frozen=True):
-    """No agent of this job could be reached at the address."""
-
-    address: str
-    # True if the host has answered, which proves that no agent of this job is there. If False, the
-    # host may only be unreachable.
-    is_certain: bool
-
-
-class Leave(msgspec.Struct, frozen=True):
-    """This agent is about to exit. It should first wait until `Council.may_exit` is true."""
-
-
-class ForceLead(msgspec.Struct, frozen=True):
-    """The operator says that the other voters are gone for good. Ignored while somebody leads."""
-
-
-Event = Letter | NoAnswer | Leave | ForceLead
 
 
 class _Precedence(NamedTuple):
@@ -129,8 +82,7 @@ class Council:
         # The addresses of past and present voters. They are polled while the leader is silent,
         # since an agent at one of them may have forced the lead.
         self._voter_addresses: tuple[str, ...] = ()
-        # The job's endpoints are this agent's own, and those of the other agents of its council.
-        self._endpoints = OrderedSet(config.endpoints)
+        self._endpoints = JobEndpoints(config)
         # For each address at which another job has answered, the endpoints of that job.
         self.other_jobs: dict[str, tuple[str, ...]] = BoundedDict(OTHER_JOBS_MAX)
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
@@ -153,11 +105,7 @@ class Council:
         self._attendance = Attendance((), now)
         # When a leader was last known.
         self.leader_known_at = now
-        # Who has answered at each voter's address since `leader_known_at`, by the voter's id:
-        #     False     the voter itself, so it lives
-        #     True      a new agent, so the voter is dead
-        #     no entry  nobody, so the voter may be dead or only cut off
-        self._is_dead: dict[str, bool] = {}
+        self._roll_call = RollCall()
 
     @property
     def me(self) -> Peer:
@@ -166,8 +114,7 @@ class Council:
     @property
     def missing_voters(self) -> list[Peer]:
         """The voters that are dead, or have not been heard since the leader was lost."""
-        alive = {voter_id for voter_id, is_dead in self._is_dead.items() if not is_dead}
-        return [voter for voter in self.voters if voter != self.me and voter.id not in alive]
+        return self._roll_call.missing(self.voters, self.me)
 
     def may_exit(self, now: float) -> bool:
         """Return whether this agent can end without costing the others their majority."""
@@ -225,7 +172,7 @@ class Council:
             self._note_voters(raft.entry.position, raft.entry.voters, _phase_of(raft.entry))
         if raft.leader is not None:
             self.leader_known_at = now
-            self._is_dead.clear()
+            self._roll_call.clear()
         if raft.leads and self._last_led_term != raft.term:
             self._last_led_term = raft.term
             self._attendance = Attendance([v for v in self.voters if v != self.me], now)
@@ -234,7 +181,7 @@ class Council:
         self._position = position
         self.voters = voters
         self.phase = phase
-        self._voter_addresses = self._add_stable_addresses(
+        self._voter_addresses = self._endpoints.add_stable_addresses(
             self._voter_addresses, tuple(voter.address for voter in voters)
         )
 
@@ -247,7 +194,7 @@ class Council:
             # The agent with this id is dead: a letter to it has reached a new agent at its address.
             self._attendance.forget(body.id)
             if any(voter.id == body.id for voter in self.voters):
-                self._is_dead[body.id] = True
+                self._roll_call.note_dead(body.id)
             return []
         out = []
         is_for_another = letter.to not in ("", self.me.id)
@@ -299,7 +246,7 @@ class Council:
 
     def _merge_view(self, sender: Peer, view: View, now: float) -> None:
         """Take over what is newer in the View of another agent of this council."""
-        self._note_endpoints(view)
+        self._endpoints.learn_from(view)
         self.raft.see_term(view.term, now)
         if view.position > self._position and not self.raft.leads:
             self._note_voters(view.position, view.voters, view.phase)
@@ -308,41 +255,13 @@ class Council:
         elif view.leader is not None:
             self._hinted_addresses.add(view.leader.address)
         if sender in self.voters:
-            self._is_dead.setdefault(sender.id, False)
-
-    def _note_endpoints(self, view: View) -> None:
-        for endpoint in view.endpoints:
-            if len(self._endpoints) < ENDPOINTS_MAX:
-                self._endpoints.add(endpoint)
+            self._roll_call.note_alive(sender.id)
 
     def _track_other_jobs(self, view: View) -> None:
-        if self._is_of_this_job(view):
+        if self._endpoints.is_of_this_job(view):
             self.other_jobs.pop(view.asked_at, None)
         else:
             self.other_jobs[view.asked_at] = view.endpoints
-
-    def _is_of_this_job(self, view: View) -> bool:
-        """Return whether the view's sender runs this job, and not another with its token and id.
-
-        An endpoint in common proves it, but one endpoint may have two spellings. Suppose agent A
-        has the endpoint "node0:29400", and B has "10.0.0.1:29400". A polls its endpoint, and that
-        reaches B, which listens at its own endpoint. Then both spellings name the same place.
-        """
-        if any(endpoint in self._endpoints for endpoint in view.endpoints):
-            return True
-        if not view.is_answer:
-            # We are B if the sender has polled its own endpoint, and we listen at ours.
-            return view.asked_at in view.endpoints and self._config.is_at_endpoint
-        if view.asked_at not in self._endpoints:
-            return False
-        if view.is_at_endpoint:
-            # We are A: we have polled our endpoint, and the sender listens at its own.
-            return True
-        has_been_in_job = bool(self._config.remembered)
-        # If this node is new, it accepts the sender: a new node may name any of the job's living
-        # nodes as its endpoint. If this node has been in the job, the job knows our endpoints. The
-        # sender knows none of them, so it runs another job.
-        return not has_been_in_job
 
     def _gives_way_to(self, council: str, view: View) -> bool:
         """Return whether this agent is to join `council`, and leave its own if it has one."""
@@ -351,7 +270,7 @@ class Council:
         is_alive = trains or has_leader
         if council in ("", self._config.finished_with) or not is_alive:
             return False
-        if not self._is_of_this_job(view):
+        if not self._endpoints.is_of_this_job(view):
             return False
         if not self.id:
             return True
@@ -421,21 +340,15 @@ class Council:
     def _should_force_lead(self, now: float) -> bool:
         """Return whether this agent is to force the lead, since no election can ever succeed.
 
-        That needs an answer from every voter's address, and proof that half or more are dead. As
-        with founding, only an agent at an endpoint does it, and it adds its `founds_after_s` to the
-        wait. So the agents at several endpoints do not all force the lead at once.
+        As with founding, only an agent at an endpoint does it, and it adds its `founds_after_s` to
+        the wait. So the agents at several endpoints do not all force the lead at once.
         """
         after_s = self._config.founds_after_s
         if after_s is None or not self._is_volunteer or not self.voters:
             return False
         if now < self.leader_known_at + FORCE_AFTER_S + after_s:
             return False
-        others = [voter.id for voter in self.voters if voter != self.me]
-        has_every_address_answered = all(voter in self._is_dead for voter in others)
-        if not has_every_address_answered:
-            return False
-        dead_count = sum(self._is_dead[voter] for voter in others)
-        return 2 * dead_count >= len(self.voters)
+        return self._roll_call.proves_majority_lost(self.voters, self.me)
 
     def _force_lead(self, now: float, *, is_ordered: bool) -> None:
         """Become the only voter, in a term that every agent of the old council will follow.
@@ -453,13 +366,9 @@ class Council:
         # go into `absent`, whose addresses the leader polls.
         lost = tuple(address for address in self._voter_addresses if address != self.me.address)
         entry = msgspec.structs.replace(
-            entry, absent=self._add_stable_addresses(entry.absent, lost)
+            entry, absent=self._endpoints.add_stable_addresses(entry.absent, lost)
         )
-        # Two agents that force the lead at once must not get the same term. So each adds a hash of
-        # its id to the next multiple of TERMS_PER_ERA.
-        digest = hashlib.blake2b(self.me.id.encode(), digest_size=3).digest()
-        next_era = self.raft.term // TERMS_PER_ERA + 1
-        term = next_era * TERMS_PER_ERA + int.from_bytes(digest, "big")
+        term = forced_term(self.raft.term, self.me.id)
         self.id = self.id or self.me.id
         self.raft.lead_alone(term, entry, now)
 
@@ -484,22 +393,9 @@ class Council:
         before = self.raft.entry.absent
         lost = tuple(peer.address for peer in self._attendance.remove_gone(now))
         present = {peer.address for peer in (self.me, *self._attendance.answering(now))}
-        absent = tuple(
-            each for each in self._add_stable_addresses(before, lost) if each not in present
-        )
+        with_lost = self._endpoints.add_stable_addresses(before, lost)
+        absent = tuple(address for address in with_lost if address not in present)
         return self._posts(self.raft.write_absent(absent, now)) if absent != before else []
-
-    def _add_stable_addresses(
-        self, known: tuple[str, ...], new: tuple[str, ...]
-    ) -> tuple[str, ...]:
-        """Return `known` plus those `new` addresses that have the port of an endpoint.
-
-        Only those are worth polling later: an agent that restarts on that node listens on the same
-        port again. Any other port was just a free one, and may belong to another process by then.
-        """
-        ports = {host_and_port(endpoint)[1] for endpoint in self._config.endpoints}
-        kept = [address for address in new if host_and_port(address)[1] in ports]
-        return tuple(dict.fromkeys((*known, *kept)))[-ABSENT_MAX:]
 
     def _successors(self, now: float) -> list[Peer]:
         """Return the agents that could take the lead from us: they answer, and want to vote."""

@@ -1,28 +1,16 @@
 """Finds which rank of a node hangs.
 
-Each rank records its heartbeats and its open *sections* (named parts of the script) in a page of
-shared memory (monitor/page.py). Polling that page and /proc gives a `View` of the rank. Its limits
-(timeouts) are *given* by the user, *calculated* by the script, or *learned* (limits.py).
+The *monitor* (monitor/reader.py, in the agent) polls the ranks. It asks `HangJudge.due` which ones
+to poll, and passes a `View` of each (rank_view.py) to `receive`. That judges the views, schedules
+the next polls, and returns what it has found (findings.py).
 
-The *monitor* (monitor/reader.py, in the agent) does the polling. It asks `HangJudge.due` which
-ranks to poll, and passes their views to `receive`, which judges them and schedules the next poll.
+A *clock* is an activity that has a limit, such as an open *section* (a named part of the script).
+It has two deadlines. The *soft* one comes after a fraction of the limit, and makes the rank
+suspect. The *hard* one is the limit itself. A rank *waits* while it is in a section that is marked
+as waiting for other ranks, such as a reduction.
 
-An activity with a limit, such as an open section, has two deadlines. The *soft* one comes after a
-fraction of the limit, and makes the rank suspect. The *hard* one is the limit itself. A rank
-*waits* while it is in a section that is marked as waiting for other ranks, such as a reduction.
+The rules R1 to R4, in clocks.py, say which clocks run. This file adds three:
 
-These are the rules:
-
-R1  The initial limit runs from the start of the process to its first heartbeat or section. It
-    covers imports, joining and loading.
-R2  Heartbeats, sections and the time outside of sections are judged independently, each from the
-    rank's first use of it. A learned heartbeat limit is suspended during a section, and restarts
-    after it. Otherwise the script's first long validation without heartbeats would count as a hang,
-    even within a section.
-R3  Every open section of every thread counts, nested or not. "Outside" means that the training
-    thread is in no section.
-R4  A stopped process (state T) has a limit of its own. So has an uninterruptible one (state D)
-    that uses no CPU time.
 R5  Suppose rank 0 waits, and rank 1 of the node has not arrived at that wait. Then rank 1 *blocks*
     rank 0, and rank 0 does not count as hung. Rank 1 is judged by its own limits or, if it has
     none, by the limit of rank 0. When rank 1 is found to hang, the timeouts of rank 0 restart.
@@ -30,15 +18,16 @@ R6  If the monitor itself was stopped or late, all deadlines are extended by tha
 R7  A rank is found to hang only once. After `forget` and `watch` it is judged again.
 """
 
-import dataclasses
-import enum
 import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 import msgspec
 
-from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Limits, Observed
+from everstep.core.hangs.clocks import Clock, HangPolicy, Mechanism, running_clocks
+from everstep.core.hangs.findings import Cleared, Finding, Hung, Suspected
+from everstep.core.hangs.limits import Limits
+from everstep.core.hangs.rank_view import STATE_UNINTERRUPTIBLE, View
 
 # The minimum interval between two polls of a rank, unless a hard deadline comes sooner.
 POLL_MIN_S = 0.05
@@ -53,140 +42,6 @@ POLL_RETRY_S = 1.0
 # The shortest pause of the monitor that counts (R6), and how many such pauses are remembered.
 PAUSE_MIN_S = 0.05
 PAUSES_MAX = 16
-
-# These are states of a process, as /proc has them.
-_STOPPED = "T"
-_UNINTERRUPTIBLE = "D"
-
-
-class Mechanism(enum.Enum):
-    """The kinds of limits that can run out."""
-
-    # The rank has given no sign of life since its process was started.
-    INITIAL = "initial"
-    # The next heartbeat does not come.
-    HEARTBEAT = "heartbeat"
-    # A section is open for too long.
-    SECTION = "section"
-    # The training thread is in no section for too long.
-    OUTSIDE = "out-of-section"
-    # A signal has stopped the process.
-    STOPPED = "stopped"
-    # The process waits in the kernel, for a disk, a network file system or a driver.
-    UNINTERRUPTIBLE = "uninterruptible"
-
-
-class Section(msgspec.Struct, frozen=True):
-    """An open section of a thread."""
-
-    name: str
-    since: float
-    thread: int = 0
-    # The thread waits for other ranks in this section.
-    waits: bool = False
-    # The section may contain any kind of work, so its duration is hard to predict. Its learned
-    # limit is therefore at least `LimitPolicy.mixed_floor_s` (limits.py).
-    is_mixed: bool = False
-    # This is one of the first sections of its name in the process, which may be much slower than
-    # later ones. Its learned limit is therefore at least `mixed_floor_s`, too.
-    is_cold: bool = False
-    # Another component finds hangs in this section, as the lighthouse does for a Manager's
-    # reductions. So no learned limit applies to it.
-    has_own_timeout: bool = False
-
-
-class View(msgspec.Struct, frozen=True, kw_only=True):
-    """What a poll of a rank has shown."""
-
-    heartbeat_at: float | None = None
-    sections: tuple[Section, ...] = ()
-    # When the training thread left its last section. None while it is in one, or has used none.
-    outside_since: float | None = None
-    # When the rank last finished waiting for other ranks.
-    wait_ended_at: float | None = None
-    # For each kind of activity, its count and its longest recent duration. Limits are learned from
-    # these.
-    observed: Mapping[str, Observed] = {}
-    # The state of the process in /proc, such as R, S, D or T.
-    state: str = ""
-    cpu_s: float = 0.0
-    # The script has turned the monitoring of this rank off.
-    is_monitoring_off: bool = False
-
-    @property
-    def waits_since(self) -> float | None:
-        """When the rank began to wait for others, or None if it does not wait."""
-        return min((section.since for section in self.sections if section.waits), default=None)
-
-    @property
-    def has_shown_life(self) -> bool:
-        """Whether the rank has sent a heartbeat or used a section."""
-        return (
-            self.heartbeat_at is not None or bool(self.sections) or self.outside_since is not None
-        )
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class HangPolicy:
-    """The limits of a node's ranks, in seconds. None means that there is no limit."""
-
-    initial_s: float | None = None
-    # These are the limits of heartbeats and sections.
-    limits: LimitPolicy = dataclasses.field(default_factory=LimitPolicy)
-    stopped_s: float | None = 30.0
-    uninterruptible_s: float | None = 600.0
-    # A rank becomes suspect after this fraction of a limit.
-    soft_share: float = 0.5
-
-
-class Clock(msgspec.Struct, frozen=True):
-    """An activity with a limit, and when it began."""
-
-    mechanism: Mechanism
-    since: float
-    limit_s: float
-    section: str = ""
-
-    def describe(self, now: float) -> str:
-        """Describe this activity, its age and its limit, for a log line."""
-        age = now - self.since
-        what = {
-            Mechanism.INITIAL: f"no heartbeat and no section in the {age:.1f} s since its start",
-            Mechanism.HEARTBEAT: f"no heartbeat for {age:.1f} s",
-            Mechanism.SECTION: f"section {self.section!r} open for {age:.1f} s",
-            Mechanism.OUTSIDE: f"in no section for {age:.1f} s",
-            Mechanism.STOPPED: f"stopped by a signal for {age:.1f} s",
-            Mechanism.UNINTERRUPTIBLE: f"in the kernel, uninterruptible, for {age:.1f} s",
-        }[self.mechanism]
-        return f"{what} (limit {self.limit_s:.1f} s)"
-
-
-class Finding(msgspec.Struct, frozen=True):
-    """News about one rank. `detail` is for people."""
-
-    rank: int
-    detail: str
-
-
-class Suspected(Finding, frozen=True):
-    """The rank has passed the soft deadline of `clock`."""
-
-    clock: Clock
-
-
-class Cleared(Finding, frozen=True):
-    """The rank was suspect and makes progress again."""
-
-
-class Hung(Finding, frozen=True):
-    """The rank has passed the hard deadline of `clock`."""
-
-    clock: Clock
-    # The ranks that wait for the hung one, each with the section in which it waits.
-    waiting: tuple[tuple[int, str], ...] = ()
-    # A rank without a limit of its own is judged by the limit of a rank that waits for it (R5).
-    # In that case `judged_by_limit_of` is the waiting rank, and `clock` belongs to the waiting rank.
-    judged_by_limit_of: int | None = None
 
 
 class _Rank(msgspec.Struct):
@@ -290,7 +145,7 @@ class HangJudge:
 
     def _take_view(self, rank: _Rank, view: View, now: float) -> None:
         # A process in state D that still uses CPU time is making progress (R4).
-        works_in_kernel = view.state == _UNINTERRUPTIBLE and view.cpu_s != rank.view.cpu_s
+        works_in_kernel = view.state == STATE_UNINTERRUPTIBLE and view.cpu_s != rank.view.cpu_s
         if view.state != rank.view.state or works_in_kernel:
             rank.state_since = now
         rank.view = view
@@ -299,46 +154,13 @@ class HangJudge:
     # ---- deadlines
 
     def _clocks(self, rank: _Rank) -> list[Clock]:
-        """Return all activities of this rank that have a limit now (R1 to R4)."""
-        view = rank.view
-        clocks: list[Clock] = []
-
-        def add(
-            mechanism: Mechanism, since: float, limit_s: float | None, section: str = ""
-        ) -> None:
-            if limit_s is not None:
-                clocks.append(Clock(mechanism, since, limit_s, section))
-
-        if view.state == _STOPPED:
-            add(Mechanism.STOPPED, rank.state_since, self._policy.stopped_s)
-        if view.state == _UNINTERRUPTIBLE:
-            add(Mechanism.UNINTERRUPTIBLE, rank.state_since, self._policy.uninterruptible_s)
-        if view.is_monitoring_off:
-            return clocks
-        if not view.has_shown_life:
-            add(Mechanism.INITIAL, rank.spawned_at, self._policy.initial_s)
-        if (heartbeat_since := self._heartbeat_since(view)) is not None:
-            add(Mechanism.HEARTBEAT, heartbeat_since, self.limits.limit(HEARTBEAT))
-        for section in view.sections:
-            # If another component judges the section, only a given or calculated limit applies.
-            if section.has_own_timeout and self.limits.is_left_to_learning(section.name):
-                continue
-            limit_s = self.limits.limit(section.name, section.is_mixed or section.is_cold)
-            add(Mechanism.SECTION, section.since, limit_s, section.name)
-        if view.outside_since is not None:
-            add(Mechanism.OUTSIDE, view.outside_since, self.limits.limit(OUTSIDE))
-        return clocks
-
-    def _heartbeat_since(self, view: View) -> float | None:
-        """Return the start of the heartbeat timeout, or None if it is not running (R2)."""
-        if view.heartbeat_at is None:
-            return None
-        if not self.limits.is_left_to_learning(HEARTBEAT):
-            return view.heartbeat_at
-        # A learned limit is suspended during a section, and restarts after it.
-        if view.sections:
-            return None
-        return max(view.heartbeat_at, view.outside_since or 0.0)
+        return running_clocks(
+            rank.view,
+            self._policy,
+            self.limits,
+            spawned_at=rank.spawned_at,
+            state_since=rank.state_since,
+        )
 
     def _hard_deadline(self, rank: _Rank, clock: Clock) -> float:
         return self._deadline(rank, clock, clock.limit_s)

@@ -244,22 +244,27 @@ def _places(samples: Mapping[str, RankSample]) -> list[_Place]:
     return sorted(places, key=lambda place: (place.waits, len(place.ranks)))
 
 
+class _Verb(NamedTuple):
+    singular: str
+    plural: str
+
+
 def _described(places: Sequence[_Place], *, is_busy: bool) -> str:
     clauses = []
     for place in places[:LISTED_MAX]:
         if not place.line:
-            one, several = "shows no stacks", "show no stacks"
+            verb = _Verb("shows no stacks", "show no stacks")
         elif place.waits:
-            one, several = "waits", "wait"
+            verb = _Verb("waits", "wait")
         elif is_busy:
-            one, several = "is busy", "are busy"
+            verb = _Verb("is busy", "are busy")
         elif place is places[0]:
-            one, several = "hangs", "hang"
+            verb = _Verb("hangs", "hang")
         else:
-            one, several = "stands", "stand"
-        verb = several if len(place.ranks) > 1 else one
+            verb = _Verb("stands", "stand")
+        does = verb.plural if len(place.ranks) > 1 else verb.singular
         at = f" at {place.line}" if place.line else ""
-        clauses.append(f"{_listed(place.ranks)} {verb}{at}")
+        clauses.append(f"{_listed(place.ranks)} {does}{at}")
     return "; ".join(clauses)
 
 

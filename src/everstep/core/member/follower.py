@@ -10,42 +10,45 @@ fields that a View fills.
 
 import msgspec
 
-from everstep.core.member.replica_events import (
+from everstep.core.member.attempts import Beginning, Outcome
+from everstep.core.member.group_messages import (
     AllLeft,
-    Applied,
-    Apply,
-    AskToLeave,
-    Ballot,
-    BarrierEnded,
     Began,
-    Beginning,
-    Build,
-    CollectiveFailed,
-    Compare,
-    Compared,
     Decided,
     GroupEnds,
-    Leave,
-    LookForDonor,
-    Move,
-    Outcome,
     RankBeat,
     RankDid,
     RankFroze,
-    ReadyToJoin,
-    Recover,
-    Reduce,
-    ReplicaConfig,
-    ReplicaEvent,
-    StateRecovered,
-    StepAside,
     StepKey,
     ToFollower,
-    UnitReduced,
     View,
+)
+from everstep.core.member.moves import (
+    Apply,
+    Ballot,
+    Build,
+    Compare,
+    Move,
+    Recover,
+    Reduce,
     Vote,
     VoteCast,
     Wait,
+)
+from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.member.replica_events import (
+    Applied,
+    AskToLeave,
+    BarrierEnded,
+    CollectiveFailed,
+    Compared,
+    Leave,
+    LookForDonor,
+    ReadyToJoin,
+    ReplicaEvent,
+    StateRecovered,
+    StepAside,
+    UnitReduced,
 )
 from everstep.core.member.replica_state import DroppedAttempt, ReplicaState
 from everstep.core.messages import (
@@ -120,9 +123,9 @@ class Follower(ReplicaState):
     def beat(self, now: float) -> RankBeat:
         """Return what this rank's training thread does, for the group's heartbeat."""
         heartbeat = self.heartbeat(now)
-        # A follower uses `_next_beat_at` only to detect pauses: if the next beat comes long after
+        # A follower uses `next_beat_at` only to detect pauses: if the next beat comes long after
         # that time, `heartbeat` concludes that the process was paused.
-        self._next_beat_at = now + self.beat_interval_s
+        self._link.next_beat_at = now + self.beat_interval_s
         return RankBeat(
             heartbeat.activity,
             heartbeat.activity_s,

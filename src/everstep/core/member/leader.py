@@ -11,58 +11,64 @@ rules of replica.py for the whole group:
     heartbeat, Hello                    is sent only while no rank is silent (vouching.py)
     Goodbye                             is sent when all ranks have left
 
-A rank's report names its quorum, step and attempt, so that a late report changes nothing.
+The ranks' messages are in group_messages.py. A report names its quorum, step and attempt, so that a
+late report changes nothing.
 
 The machine does no I/O, but returns effects for its caller to carry out: Send goes to the
 lighthouse, Tell goes to the followers, and Sever aborts collectives.
 """
 
 import collections
-import hashlib
 from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
-from everstep.core.member.replica import Replica
-from everstep.core.member.replica_events import (
+from everstep.core.member.attempts import Outcome
+from everstep.core.member.group_ballot import group_ballot
+from everstep.core.member.group_messages import (
+    LEADER_RANK,
     AllLeft,
-    Applied,
-    Apply,
-    AskToLeave,
-    Ballot,
-    BarrierEnded,
     Began,
-    CollectiveFailed,
-    Compare,
-    Compared,
     Decided,
-    Difference,
     FromRank,
-    Leave,
-    LinkUp,
-    LookForDonor,
-    Move,
-    Outcome,
     RankBeat,
     RankDid,
     RankEvent,
     RankFroze,
-    ReadyToJoin,
-    Recover,
-    Reduce,
-    ReplicaConfig,
-    ReplicaEvent,
-    StateRecovered,
-    StepAside,
     StepKey,
     ToLeader,
-    TrainAlone,
-    UnitReduced,
     View,
+)
+from everstep.core.member.moves import (
+    Apply,
+    Ballot,
+    Compare,
+    Move,
+    Recover,
+    Reduce,
     Vote,
     VoteCast,
     Wait,
+)
+from everstep.core.member.replica import Replica
+from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.member.replica_events import (
+    Applied,
+    AskToLeave,
+    BarrierEnded,
+    CollectiveFailed,
+    Compared,
+    Difference,
+    Leave,
+    LinkUp,
+    LookForDonor,
+    ReadyToJoin,
+    ReplicaEvent,
+    StateRecovered,
+    StepAside,
+    TrainAlone,
+    UnitReduced,
 )
 from everstep.core.member.vouching import Vouching
 from everstep.core.messages import (
@@ -77,8 +83,6 @@ from everstep.core.messages import (
 )
 from everstep.core.recovery import RecoveryReport
 from everstep.core.types import LocalProtocolError, Phase, QuorumId
-
-LEADER_RANK = 0
 
 
 class Leader(Replica):
@@ -132,6 +136,8 @@ class Leader(Replica):
         of_followers = [beat.activity_s for beat in beats if beat.activity is Activity.COMPUTING]
         return max([super()._computing_s(now), *of_followers])
 
+    # ---- where the group stands
+
     @property
     def has_everyone_left(self) -> bool:
         return len(self._reports[Leave]) == self.group_size
@@ -167,6 +173,8 @@ class Leader(Replica):
         # quorum, because it decides which group writes the last checkpoint.
         return super()._may_take_grant and not self.has_everyone_left
 
+    # ---- what this rank's training thread calls
+
     def next_move(self, *, at_vote: bool = False) -> Move:
         """Return the next move. Once this rank has done its part, it waits for the others."""
         move = super().next_move(at_vote=at_vote)
@@ -194,7 +202,7 @@ class Leader(Replica):
         ballots[LEADER_RANK] = ballot
         if not self._has_all_ballots:
             return None, []
-        return self.cast_vote(_group_ballot(ballots)), []
+        return self.cast_vote(group_ballot(ballots)), []
 
     def begin_attempt(self) -> list[Effect]:
         """Tell the followers that the script begins an attempt."""
@@ -205,6 +213,8 @@ class Leader(Replica):
     def end_attempt(self, outcome: Outcome) -> list[Effect]:
         """Tell the followers how the attempt has ended."""
         return [Tell(Decided(self._attempts_begun, outcome))]
+
+    # ---- collecting the ranks' reports
 
     def _handle_own_event(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
         """Handle an event of the leader's own process, or a message of the lighthouse."""
@@ -297,7 +307,7 @@ class Leader(Replica):
                 out = super().receive(event, now)
                 self._has_to_apply |= self.lineage is not None
                 # The heartbeat shows at once that the group's recovery has ended.
-                return [*out, *self._send(self.heartbeat(now))]
+                return [*out, *self._link.send(self.heartbeat(now))]
             case UnitReduced():
                 # An attempt may have several units of reductions, and each is reported separately.
                 reports.clear()
@@ -315,39 +325,6 @@ class Leader(Replica):
         # Ballots need no action here. The training thread casts the vote, in `cast_ballot`.
         return []
 
-    def _adapt_to_group(self, effects: list[Effect], now: float) -> list[Effect]:
-        """Adapt the effects that replica.py's rules have returned to a group of several ranks.
-
-        Messages are held back until the leader can speak for every rank, and the followers are sent
-        what has changed.
-        """
-        self._vouching.interval_s = self._beat_interval_s
-        self._forget_what_is_over()
-        out: list[Effect] = []
-        for effect in effects:
-            if isinstance(effect, Sever):
-                if self._severed is None or effect.up_to > self._severed:
-                    self._severed = effect.up_to
-                out.append(effect)
-            elif not isinstance(effect, Send) or self._vouching.may_send(effect, now):
-                out.append(effect)
-        # A Ready or Hello that was held back may be allowed now. It is built again, from the
-        # current state. Feeding LinkUp is the way to get a Hello from replica.py.
-        if self._is_link_up:
-            if self._vouching.pop_due_ready(self.round):
-                out += self._send(Ready(self.round, self.report()))
-            if self._vouching.pop_due_hello(now):
-                out += super().receive(LinkUp(), now)
-        view = self._view()
-        if view != self._last_sent_view:
-            known_quorum = self._last_sent_view.quorum if self._last_sent_view is not None else None
-            self._last_sent_view = view
-            if view.quorum == known_quorum:
-                # The followers have the quorum of the last view already.
-                view = msgspec.structs.replace(view, quorum=None)
-            out.append(Tell(view))
-        return out
-
     def _forget_what_is_over(self) -> None:
         """Drop the reports about an earlier quorum or attempt."""
         quorum_id = self.quorum.id if self.quorum is not None else None
@@ -363,6 +340,51 @@ class Leader(Replica):
             self._reports[Compared].clear()
         self._quorum_id = quorum_id
         self._step_key = key
+
+    # ---- speaking for the group, and keeping the followers up to date
+
+    def _adapt_to_group(self, effects: list[Effect], now: float) -> list[Effect]:
+        """Adapt the effects that replica.py's rules have returned to a group of several ranks.
+
+        Messages are held back until the leader can speak for every rank, and the followers are sent
+        what has changed.
+        """
+        self._vouching.interval_s = self._link.beat_interval_s
+        self._forget_what_is_over()
+        out: list[Effect] = []
+        for effect in effects:
+            if isinstance(effect, Sever):
+                if self._severed is None or effect.up_to > self._severed:
+                    self._severed = effect.up_to
+                out.append(effect)
+            elif not isinstance(effect, Send) or self._vouching.may_send(effect, now):
+                out.append(effect)
+        out += self._send_what_was_held_back(now)
+        out += self._tell_view_if_changed()
+        return out
+
+    def _send_what_was_held_back(self, now: float) -> list[Effect]:
+        """Send a Ready or Hello that is allowed now. It is built again, from the current state."""
+        if not self._link.is_up:
+            return []
+        out: list[Effect] = []
+        if self._vouching.pop_due_ready(self.round):
+            out += self._link.send(Ready(self.round, self.report()))
+        if self._vouching.pop_due_hello(now):
+            # replica.py answers LinkUp with a Hello.
+            out += super().receive(LinkUp(), now)
+        return out
+
+    def _tell_view_if_changed(self) -> list[Effect]:
+        view = self._view()
+        if view == self._last_sent_view:
+            return []
+        known_quorum = self._last_sent_view.quorum if self._last_sent_view is not None else None
+        self._last_sent_view = view
+        if view.quorum == known_quorum:
+            # The followers have the quorum of the last view already.
+            view = msgspec.structs.replace(view, quorum=None)
+        return [Tell(view)]
 
     def _view(self) -> View:
         """Return the state that the followers copy."""
@@ -391,7 +413,7 @@ class Leader(Replica):
             plan=self.plan,
             refusal=self.refusal,
             waiting_for=self.waiting_for,
-            beat_interval_s=self._beat_interval_s,
+            beat_interval_s=self._link.beat_interval_s,
             partial=self.partial,
             needs_all_at_once=self.needs_all_at_once,
             donor=self.donor,
@@ -408,42 +430,3 @@ def _worst_difference(by_rank: Mapping[int, Compared]) -> Compared:
     """
     in_order = [compared for _, compared in sorted(by_rank.items())]
     return max(in_order, key=lambda compared: (compared.difference, bool(compared.detail)))
-
-
-def _group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
-    """Return the group's ballot, made from the ballots of all its ranks."""
-    ballots = [ballot for _, ballot in sorted(by_rank.items())]
-    weights = [ballot.weights for ballot in ballots]
-    is_compared = any(digest is not None for digest in weights)
-    return msgspec.structs.replace(
-        ballots[LEADER_RANK],
-        objection=_group_objection(ballots),
-        samples=_digest([ballot.samples for ballot in ballots]),
-        weights=_group_weights(weights) if is_compared else None,
-        # A partial member has copied the state only as far as its slowest rank has.
-        standing=min(ballot.standing for ballot in ballots),
-        # This tells whether a joiner wants to read the state of any rank.
-        is_asked=any(ballot.is_asked for ballot in ballots),
-    )
-
-
-def _group_objection(ballots: list[Ballot]) -> str:
-    """Return why the group votes no, or "". The ballots are in rank order."""
-    for rank, ballot in enumerate(ballots):
-        if ballot.objection:
-            return ballot.objection if rank == LEADER_RANK else f"rank {rank}: {ballot.objection}"
-    # The ranks must agree on how much data each member has drawn (`shares`), and on the quorum in
-    # which the step's first unit was reduced (`reduced_in`). Both differences get the same text.
-    if len({(ballot.shares, ballot.reduced_in) for ballot in ballots}) > 1:
-        return "the ranks of this group contributed different numbers of batches"
-    return ""
-
-
-def _digest(parts: list[bytes]) -> bytes:
-    return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
-
-
-def _group_weights(weights: list[int | None]) -> int:
-    """Combine the ranks' 62-bit digests of their weights into one digest of 62 bits."""
-    digest_64_bits = int.from_bytes(_digest([repr(weights).encode()])[:8], "little")
-    return digest_64_bits >> 2

@@ -17,9 +17,9 @@ lock, and every call is one critical section:
 
 - The link thread feeds it the lighthouse's messages, and reports when the connection to the
   lighthouse goes up or down.
-- The training thread asks `next_move()` what to do: build a process group, recover, reduce or vote.
-  It does that, and reports the result as an event. A result that arrives after a freeze, or from an
-  older quorum, changes nothing (L7).
+- The training thread asks `next_move()` what to do: build a process group, recover, reduce or vote
+  (moves.py). It does that, and reports the result as an event (replica_events.py). A result that
+  arrives after a freeze, or from an older quorum, changes nothing (L7).
 
 The machine does no I/O, but returns effects for its caller to carry out. For example, Send is a
 message to the lighthouse, and Sever aborts a quorum's collectives. The machine's fields are
@@ -30,7 +30,7 @@ A step goes through these phases. After the vote, the next step or the next atte
     RUNNING --UnitReduced, any number--> RUNNING --cast_vote--> VOTING --VoteEnded--> RUNNING
 
 A Notice freezes the machine wherever it is. The round's Grant then says how the step goes on, in a
-new quorum. The table of all transitions is in replica_state.py.
+new quorum. The table of all transitions is in transitions.py.
 
 A result that any script has seen is final, and is never reduced again. Suppose that a group dies
 when member A has completed a unit, such as the reductions of one `backward()`, and member B has
@@ -43,19 +43,13 @@ import math
 
 import msgspec
 
-from everstep.core.member.news import (
-    JoinedWithinIteration,
-    Left,
-    NothingLeftToDo,
-    OperatorNeeded,
-    RoundDecided,
-    RoundOpened,
-    SteppedAside,
-)
+from everstep.core.member import replica_log
+from everstep.core.member.moves import Ballot, VoteCast
+from everstep.core.member.news import JoinedWithinIteration, Left
 from everstep.core.member.partial import COLD_STEPS, LATENESS_CHECK_S, Setback, Standing
+from everstep.core.member.proposals import has_joiners
 from everstep.core.member.replica_events import (
     AskToLeave,
-    Ballot,
     BarrierEnded,
     CollectiveFailed,
     Compared,
@@ -71,15 +65,11 @@ from everstep.core.member.replica_events import (
     StepAside,
     TrainAlone,
     UnitReduced,
-    VoteCast,
     VoteEnded,
 )
-from everstep.core.member.replica_state import (
-    THE_LIGHTHOUSE,
-    DroppedAttempt,
-    ReplicaState,
-    Transition,
-)
+from everstep.core.member.replica_state import THE_LIGHTHOUSE, DroppedAttempt, ReplicaState
+from everstep.core.member.standings import expected_standings, standing_to_send, standings_after
+from everstep.core.member.transitions import Transition
 from everstep.core.messages import (
     Activity,
     Adopted,
@@ -98,10 +88,8 @@ from everstep.core.messages import (
     Proposal,
     Ready,
     Refused,
-    Send,
     Sever,
     Switch,
-    ToLighthouse,
     ToMember,
     Waiting,
     Welcome,
@@ -122,8 +110,6 @@ from everstep.core.types import (
 
 # A failure that the lighthouse has not reacted to is reported again after this time.
 FAILED_AGAIN_S = 2.0
-# A joiner waits this many steps at most for an iteration of the script to begin.
-JOINER_WAIT_STEPS_MAX = 200
 
 
 class Replica(ReplicaState):
@@ -145,8 +131,7 @@ class Replica(ReplicaState):
             case LinkUp():
                 return self._link_up()
             case LinkDown():
-                self._is_link_up = False
-                self._next_beat_at = None
+                self._link.note_down()
                 return []
             case ReadyToJoin():
                 return self._ready_to_join(event)
@@ -157,10 +142,7 @@ class Replica(ReplicaState):
             case StateRecovered(quorum_id):
                 return self._state_recovered(quorum_id)
             case UnitReduced(quorum_id, unit):
-                if self._is_live(quorum_id) and self.phase is Phase.RUNNING and unit == self.units:
-                    # The results are final from now on (T2). The lock keeps a Notice from freezing
-                    # the member between the check above and this count.
-                    self.units += 1
+                self._unit_reduced(quorum_id, unit)
                 return []
             case VoteEnded():
                 return self._vote_ended(event, now)
@@ -169,24 +151,11 @@ class Replica(ReplicaState):
             case Compared():
                 return self._compared(event, now)
             case AskToLeave(grace_s):
-                self.wants_to_leave = True
-                # A grace period of 0 means no deadline. Of several deadlines, the earliest counts.
-                if grace_s > 0:
-                    self._leave_deadline = min(now + grace_s, self._leave_deadline or math.inf)
-                if self.quorum is None:
-                    return self._leave("drained before it had joined")
-                return self._send(Drain())
+                return self._asked_to_leave(grace_s, now)
             case Leave(reason, has_finished):
-                # A group that was asked to leave, or has no state, has not finished the training.
-                is_departure = self.is_departing or not self.holds_state
-                goodbye = self._leave(reason, has_finished=has_finished and not is_departure)
-                # A last heartbeat lets people see the step that this member has reached.
-                return self._send(self.heartbeat(now)) + goodbye
+                return self._process_ends(reason, now, has_finished=has_finished)
             case TrainAlone(history):
-                self.member = MemberId(self.config.replica_id, 1)
-                self.lineage = genesis(history, self.config.start_step)
-                me = Member(self.member, self.config.store, self.config.recovery)
-                self._enter(Quorum(QuorumId(epoch=0, seq=1), (me,), self.config.store))
+                self._train_alone(history)
                 return []
         raise LocalProtocolError(f"unknown event {event!r}")
 
@@ -196,13 +165,14 @@ class Replica(ReplicaState):
         A group that was asked to leave does so here if its grace period ends before its step does.
         """
         out: list[Effect] = []
-        if self._next_beat_at is not None and now >= self._next_beat_at:
-            out += self._send(self.heartbeat(now))
-            self._next_beat_at = now + self._beat_interval_s
+        if self._link.is_beat_due(now):
+            out += self._link.send(self.heartbeat(now))
+            self._link.schedule_beat(now)
         if self._resend_failure_at is not None and now >= self._resend_failure_at:
             self._resend_failure_at = now + FAILED_AGAIN_S
             if self.quorum is not None:
-                out += self._send(Failed(self.quorum.id, detail="still waiting for a decision"))
+                failed = Failed(self.quorum.id, detail="still waiting for a decision")
+                out += self._link.send(failed)
         if self._may_be_late and now >= self._check_lateness_at:
             out += self._step_aside_if_late(now)
         if self._leave_deadline is not None and now >= self._leave_deadline and not self.has_left:
@@ -214,10 +184,10 @@ class Replica(ReplicaState):
         """Return when `tick` has something to do next, or None."""
         leave_at = None if self.has_left else self._leave_deadline
         lateness_at = self._check_lateness_at if self._may_be_late else None
-        deadlines = (self._next_beat_at, self._resend_failure_at, leave_at, lateness_at)
+        deadlines = (self._link.next_beat_at, self._resend_failure_at, leave_at, lateness_at)
         return min((at for at in deadlines if at is not None), default=None)
 
-    # ---- the link (L1 to L6)
+    # ---- joining the job, and leaving it
 
     def _ready_to_join(self, event: ReadyToJoin) -> list[Effect]:
         self._set_start_step(event.start_step)
@@ -225,31 +195,68 @@ class Replica(ReplicaState):
             return []
         self._is_ready_to_join = True
         self.runs_along = event.runs_along
-        return self._link_up() if self._is_link_up else []
+        return self._link_up() if self._link.is_up else []
+
+    def _set_start_step(self, step: int | None) -> None:
+        """Make `step` the step at which this process would begin a history."""
+        if step is None:
+            return
+        self.config = dataclasses.replace(self.config, start_step=step)
+        if self.lineage is not None:
+            # The member has begun a history already, as its founder or without a lighthouse. No
+            # step has committed yet, so the step that the history starts from can still change.
+            self.lineage = genesis(self.lineage.history, step)
+
+    def _train_alone(self, history: str) -> None:
+        """Begin the history in a quorum of one, since there is no lighthouse."""
+        self.member = MemberId(self.config.replica_id, 1)
+        self.lineage = genesis(history, self.config.start_step)
+        me = Member(self.member, self.config.store, self.config.recovery)
+        self._enter(Quorum(QuorumId(epoch=0, seq=1), (me,), self.config.store))
 
     def _link_up(self) -> list[Effect]:
         """Send Hello on the open link, if the process is ready to join (L6)."""
-        self._is_link_up = True
+        self._link.is_up = True
         if not self._is_ready_to_join:
             return []
         out: list[Effect] = [] if self.holds_state else self._give_up_place()
         if self.wants_to_leave and self.lineage is None:
             return out + self._leave("drained while it held no state")
-        out += self._send(self.hello())
+        out += self._link.send(self.hello())
         if self.wants_to_leave:
-            out += self._send(Drain())
+            out += self._link.send(Drain())
         return out
+
+    def _asked_to_leave(self, grace_s: float, now: float) -> list[Effect]:
+        """Ask the lighthouse for a quorum without this member, or leave if it has no quorum."""
+        self.wants_to_leave = True
+        # A grace period of 0 means no deadline. Of several deadlines, the earliest counts.
+        if grace_s > 0:
+            self._leave_deadline = min(now + grace_s, self._leave_deadline or math.inf)
+        if self.quorum is None:
+            return self._leave("drained before it had joined")
+        return self._link.send(Drain())
+
+    def _process_ends(self, reason: str, now: float, *, has_finished: bool) -> list[Effect]:
+        # A group that was asked to leave, or has no state, has not finished the training.
+        is_departure = self.is_departing or not self.holds_state
+        goodbye = self._leave(reason, has_finished=has_finished and not is_departure)
+        # A last heartbeat lets people see the step that this member has reached.
+        return self._link.send(self.heartbeat(now)) + goodbye
 
     def _leave(self, reason: str, *, has_finished: bool = False) -> list[Effect]:
         self.has_left = True
-        return self._send(Goodbye(reason, had_state=self.holds_state, has_finished=has_finished))
+        goodbye = Goodbye(reason, had_state=self.holds_state, has_finished=has_finished)
+        return self._link.send(goodbye)
+
+    # ---- the lighthouse's messages (L1 to L5)
 
     def _from_lighthouse(self, message: ToMember, now: float) -> list[Effect]:
         match message:
             case Welcome():
                 return self._welcome(message, now)
             case Waiting(reason, is_warning=True):
-                return self._warn(reason)
+                return self._link.warn(reason)
             case Waiting(reason):
                 self.waiting_for = reason
                 return [Log("waiting", {"why": reason})]
@@ -260,7 +267,7 @@ class Replica(ReplicaState):
             case Proposal(quorum_id, members):
                 proposal = self._resolve(quorum_id, members)
                 if proposal is not None and self.quorum is not None and quorum_id > self.quorum.id:
-                    self._proposals[quorum_id] = proposal
+                    self._proposals.add(proposal)
                 return []
             case Switch():
                 return self._switch(message)
@@ -269,7 +276,7 @@ class Replica(ReplicaState):
                 self.donors_named += 1
                 return []
             case Probe():
-                return self._send(self.heartbeat(now))
+                return self._link.send(self.heartbeat(now))
             case Refused():
                 return self._refused(message)
         raise LocalProtocolError(f"unknown message {message!r}")
@@ -289,16 +296,11 @@ class Replica(ReplicaState):
             # Drop the cached member lists: the new lighthouse does not know those quorums.
             self._known_quorums.clear()
         self.lighthouse = message.lighthouse
-        # Gaps are the ranges of quorum ids that the lighthouse has skipped (core/branches.py).
-        # The member sends them back in each Hello.
-        self._gaps = message.gaps
-        self._stranger_because = ""
         self.member = message.member
         if self.waiting_for == THE_LIGHTHOUSE:
             self.waiting_for = "the other groups to come to the end of a step"
         self.min_replicas = max(self.config.min_replicas, message.min_replicas)
-        self._beat_interval_s = message.heartbeat_interval_s
-        self._next_beat_at = now + message.heartbeat_interval_s
+        self._link.note_welcome(message, now)
         return []
 
     def _notice(self, message: Notice) -> list[Effect]:
@@ -308,13 +310,7 @@ class Replica(ReplicaState):
         self._suspects.update(OrderedSet(message.victims))
         out: list[Effect] = []
         if message.round > self.round:
-            fields: dict[str, object] = {
-                "round": str(message.round),
-                "cause": message.cause.value,
-                "victims": ",".join(map(str, message.victims)) or "none",
-                "detail": message.detail,
-            }
-            out.append(RoundOpened("notice", fields, cause=message.cause, detail=message.detail))
+            out.append(replica_log.round_opened(message))
         self.round = message.round
         if not self.holds_state:
             out += self._give_up_place()
@@ -322,7 +318,7 @@ class Replica(ReplicaState):
             self.is_frozen = True
             if self.quorum is not None and self.config.aborts_on_notice:
                 out.append(Sever(self.quorum.id))
-        out += self._send(Ready(message.round, self.report()))
+        out += self._link.send(Ready(message.round, self.report()))
         if self.wants_to_leave and self.lineage is None:
             out += self._leave("drained before it had joined")
         return out
@@ -336,7 +332,7 @@ class Replica(ReplicaState):
         if next_quorum is None:
             # The members came as a difference from a list that this member does not have. A Hello
             # from a frozen member makes the lighthouse hold another round.
-            return self._send(self.hello())
+            return self._link.send(self.hello())
         if not next_quorum.is_member(self.member):
             raise LocalProtocolError(
                 f"grant {grant.quorum_id} leaves out its receiver {self.member}"
@@ -348,15 +344,10 @@ class Replica(ReplicaState):
         self._proposals.clear()
         self.is_frozen = False
         self._enter(next_quorum)
-        fields: dict[str, object] = {
-            "round": str(grant.round),
-            "quorum": str(next_quorum.id),
-            "members": len(next_quorum.members),
-            "step": self.step,
-            "attempt": self.attempt,
-            "action": action_name,
-        }
-        return [RoundDecided("granted", fields)]
+        decided = replica_log.round_decided(
+            grant, next_quorum, step=self.step, attempt=self.attempt, action_name=action_name
+        )
+        return [decided]
 
     @property
     def _may_take_grant(self) -> bool:
@@ -406,7 +397,7 @@ class Replica(ReplicaState):
             # lighthouse then repeats the Switch. But the joiner has aborted its collectives in that
             # quorum, and the others may be past the barrier. So it asks for a failure round, which
             # gives them all a new quorum.
-            return self._send(
+            return self._link.send(
                 Failed(next_quorum.id, detail="it had left this quorum while its link was down")
             )
         # A group that is away must not enter, but the others already count on it. So it asks for a
@@ -414,7 +405,10 @@ class Replica(ReplicaState):
         if self.is_away and switch.founding is None:
             self._left_quorum = next_quorum.id
             why = "it was invited while it was away"
-            return self._send(Failed(next_quorum.id, detail=why, steps_aside=True))
+            return self._link.send(Failed(next_quorum.id, detail=why, steps_aside=True))
+        return self._accept_switch(switch, next_quorum)
+
+    def _accept_switch(self, switch: Switch, next_quorum: Quorum) -> list[Effect]:
         out: list[Effect] = self._leave_quorum()
         if switch.founding is not None:
             # A new history begins, so this member's failures to join the old one no longer count.
@@ -436,27 +430,29 @@ class Replica(ReplicaState):
     def _refused(self, message: Refused) -> list[Effect]:
         """Handle a refusal. Most refusals end this member's part in the job.
 
-        A stranger asks again, and an evicted member joins again without its state (L5).
+        A *stranger*, whose state the lighthouse does not know, asks again. An evicted member joins
+        again without its state (L5).
         """
         if message.code is RefusalCode.STUCK and message.member == self.member:
             self.refusal = message
-            return [_log_refusal(message), Exit(message.detail)]
+            return [replica_log.refused(message), Exit(message.detail)]
         is_drained = message.code is RefusalCode.DRAINED and message.member == self.member
         if is_drained or (message.code is RefusalCode.JOB_ENDED and self.wants_to_leave):
             self.has_left = True
             return []
         if message.code is RefusalCode.JOB_FINISHED:
             self.has_left = True
-            detail = message.detail
-            return [NothingLeftToDo("nothing left to do", {"detail": detail}, detail=detail)]
+            return [replica_log.nothing_left_to_do(message.detail)]
         if message.code is RefusalCode.STRANGER:
-            return self._refused_as_stranger(message)
-        if message.code is not RefusalCode.EVICTED:
-            self.refusal = message
-            return [_log_refusal(message)]
-        # Only EVICTED is left. It is ignored if it concerns an earlier incarnation.
-        if message.member != self.member:
-            return []
+            return self._link.refused_as_stranger(message)
+        if message.code is RefusalCode.EVICTED:
+            # The eviction of an earlier incarnation is ignored.
+            return self._evicted(message) if message.member == self.member else []
+        self.refusal = message
+        return [replica_log.refused(message)]
+
+    def _evicted(self, message: Refused) -> list[Effect]:
+        """Drop the state and join as a new incarnation (L5), unless this member is leaving."""
         out: list[Effect] = [Log("evicted", {"member": str(self.member), "why": message.detail})]
         if self.wants_to_leave or self.has_left:
             self.has_left = True
@@ -467,26 +463,7 @@ class Replica(ReplicaState):
         # The new incarnation has been in no quorum, so it has voted in none.
         self.may_have_voted_without_state = False
         self.waiting_for = f"an invitation to rejoin ({message.detail})"
-        return out + self._send(self.hello())
-
-    def _refused_as_stranger(self, message: Refused) -> list[Effect]:
-        """Handle a refusal by a lighthouse that does not know this member's state or quorum.
-
-        The lighthouse closes the link. The member keeps its state, trains on if it can, and asks
-        again on its next link. That Hello also lists the member's quorum, which may be all that the
-        lighthouse lacks. So the user is warned only when the same refusal comes twice.
-        """
-        out: list[Effect] = [_log_refusal(message)]
-        if self._stranger_because == message.detail:
-            out += self._warn(message.detail)
-        self._stranger_because = message.detail or message.code.value
-        return out
-
-    def _warn(self, text: str) -> list[Effect]:
-        if text == self._last_warning:
-            return []
-        self._last_warning = text
-        return [OperatorNeeded("operator needed", {"why": text}, why=text)]
+        return out + self._link.send(self.hello())
 
     def _drop_state(self) -> None:
         """Give up the state, which no longer counts. The member will fetch the others' state."""
@@ -504,131 +481,7 @@ class Replica(ReplicaState):
         self.is_relieved = False
         self.evictions += 1
 
-    # ---- running along (P1 to P6)
-
-    def _handle_joiner_event(
-        self, event: LookForDonor | StepAside | Returned, now: float
-    ) -> list[Effect]:
-        """Handle an event of a process that does not hold the state yet."""
-        match event:
-            case LookForDonor():
-                config = self.config
-                # `_lends_at` has one address for each rank of this group.
-                ranks = len(self._lends_at)
-                return self._send(
-                    AskDonor(config.releases, config.min_replicas, config.replica_id, ranks)
-                )
-            case StepAside(quorum_id, setback, detail):
-                is_current = self.quorum is not None and quorum_id == self.quorum.id
-                return self._step_aside(setback, detail, now) if is_current else []
-            case Returned():
-                # The script has begun an iteration, so the group may join again. But a group that
-                # has failed to join too often stays out.
-                self.is_away = self.stays_out
-                return self._send(self.heartbeat(now))
-
-    def _step_aside(self, setback: Setback, detail: str, now: float) -> list[Effect]:
-        """Ask for a failure round, in which this member leaves the quorum (P5).
-
-        The member waits for that round as it does after a failed collective, but it aborts no
-        collective yet. The others would take an abort for a failure, and their report would reach
-        the lighthouse before this request.
-        """
-        if self.holds_state or self.is_away or self.has_left or self.quorum is None:
-            return []
-        self._setbacks.note(setback, detail)
-        self.needs_all_at_once = self._setbacks.needs_all_at_once
-        self.is_away = True
-        self._resend_failure_at = now + FAILED_AGAIN_S
-        stays_out = self.stays_out
-        if stays_out:
-            self.waiting_for = "the end of the job, since this group stays out"
-        fields: dict[str, object] = {"setback": setback.name.lower(), "detail": detail}
-        return [
-            SteppedAside(
-                "stepped aside", fields, setback=setback, detail=detail, stays_out=stays_out
-            ),
-            *self._send(self.heartbeat(now)),
-            *self._send(Failed(self.quorum.id, detail=detail, steps_aside=True)),
-        ]
-
-    def _give_up_place(self) -> list[Effect]:
-        """Leave the quorum, before telling the lighthouse that this member has no state.
-
-        If it stayed, it could get the state a moment later, and that report would be wrong. A
-        partial member also drops what it has copied so far (P4).
-        """
-        out = self._leave_quorum()
-        if self.is_partial:
-            self._drop_state()
-            self.is_away = True
-        return out
-
-    @property
-    def _may_be_late(self) -> bool:
-        """Whether this partial member is in its first steps, and may step aside if late (P6)."""
-        if not self.is_partial or self.is_away or self.has_left or not self._is_link_up:
-            return False
-        knows_pace = self.plan is not None and self.plan.pace_s > 0
-        return knows_pace and self.stopwatch.steps < COLD_STEPS
-
-    def _step_aside_if_late(self, now: float) -> list[Effect]:
-        assert self.plan is not None
-        self._check_lateness_at = now + LATENESS_CHECK_S
-        if self._computing_s(now) <= self._setbacks.patience_s(self.plan.pace_s):
-            return []
-        why = "its first steps are slow: the others go on, and it joins them when it is done"
-        return self._step_aside(Setback.LATE, why, now)
-
-    def _computing_s(self, now: float) -> float:
-        """Return for how many seconds the script has computed without a collective."""
-        activity, seconds = self.stopwatch.activity_at(now)
-        return seconds if activity is Activity.COMPUTING else 0.0
-
-    def _note_standings(self, ended: VoteEnded) -> None:
-        """Record the progress (`Standing`) that each partial member has sent with its vote (P3).
-
-        A member that has sent WHOLE stops being partial, but only if the step has committed.
-        """
-        reported = {rank: ended.standings[rank] for rank in self.partial}
-        if ended.is_ok:
-            self.partial = {
-                rank: standing
-                for rank, standing in reported.items()
-                if standing is not Standing.WHOLE
-            }
-        else:
-            # The step has aborted, so WHOLE falls back to CHECKING, the standing just before it.
-            self.partial = {
-                rank: min(standing, Standing.CHECKING) for rank, standing in reported.items()
-            }
-        if self.is_partial and self.rank not in self.partial:
-            self.is_partial = False
-            self._become_whole()
-
-    def _become_whole(self) -> None:
-        """Forget the earlier failures to join, now that this member is whole."""
-        self.may_have_voted_without_state = False
-        self._setbacks.clear()
-        self.needs_all_at_once = False
-
-    def _keeps_a_whole_member(self, proposal: Quorum) -> bool:
-        """Return whether the proposal keeps a whole member, or is empty and so ends the job."""
-        return not proposal.members or any(map(proposal.is_member, self.whole_members))
-
-    def _expected_partial_members(self, proposal: Quorum) -> dict[int, Standing]:
-        """Return who will probably run along in the proposal.
-
-        This guess fills `partial` from the adoption until the barrier, which tells for sure.
-        """
-        whole = set(self.whole_members)
-        staying = sum(map(proposal.is_member, whole))
-        if not self.runs_along or staying < self.min_replicas:
-            return {}
-        members = enumerate(proposal.member_ids)
-        return {rank: Standing.ENTERED for rank, member in members if member not in whole}
-
-    # ---- the training thread (T1 to T5)
+    # ---- the training thread's results (T1 to T6)
 
     def _barrier_ended(self, event: BarrierEnded, now: float) -> list[Effect]:
         """Plan who recovers from whom. A member that holds the state is settled now (T1)."""
@@ -646,15 +499,8 @@ class Replica(ReplicaState):
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
             return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
-        fields: dict[str, object] = {
-            "quorum": str(self.quorum.id),
-            "rank": self.rank,
-            "step": self.plan.lineage.step,
-            "members": ",".join(self.quorum.first_names),
-        }
-        if self.lineage is None and self.rank is not None:
-            fields["state_from"] = str(self.quorum.members[self.plan.source_of[self.rank]].id)
-        return [Log("settled", fields)]
+        must_recover = self.lineage is None
+        return [replica_log.settled(self.quorum, self.rank, self.plan, must_recover=must_recover)]
 
     def _state_recovered(self, quorum_id: QuorumId) -> list[Effect]:
         """Settle a joiner (T1). It has received the plan's state, or it begins to run along."""
@@ -675,11 +521,28 @@ class Replica(ReplicaState):
         self._change_phase(Transition.STATE_TAKEN)
         return [Log("recovered", {"quorum": str(quorum_id), "step": self.step})]
 
+    def _unit_reduced(self, quorum_id: QuorumId, unit: int) -> None:
+        """Count the unit, unless the member has frozen or has moved on."""
+        if self._is_live(quorum_id) and self.phase is Phase.RUNNING and unit == self.units:
+            # The results are final from now on (T2). The lock keeps a Notice from freezing
+            # the member between the check above and this count.
+            self.units += 1
+
+    def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
+        """Record this rank's ballot. Return the group's vote if it is complete, and effects.
+
+        A *ballot* is one rank's part of the group's vote. In a group of one rank it is the whole
+        vote. leader.py overrides this method for several ranks.
+        """
+        if self._ends_with_job:
+            return None, self._end_with_job()
+        return self.cast_vote(ballot), []
+
     def cast_vote(self, ballot: Ballot) -> VoteCast | None:
         """Cast the group's vote, which cannot change afterwards within this attempt (T3).
 
-        A *ballot* is one rank's part of that vote. The training thread calls `cast_ballot`, which
-        calls this once the ballots of all ranks are in. `ballot` then stands for all of them.
+        `cast_ballot` calls this once the ballots of all ranks are in. `ballot` then stands for all
+        of them.
 
         Return None if the member cannot vote now, as after a freeze. The caller must then call
         `next_move` again.
@@ -701,57 +564,18 @@ class Replica(ReplicaState):
         self.tag = LineageEntry(
             self.step + 1, self.attempt, ballot.reduced_in, ballot.contributors, ballot.samples
         )
-        self.voted_for = self._next_quorum(self.quorum, ballot)
+        self.voted_for = self._proposals.choose(
+            self.quorum, self.partial, ends_iteration=ballot.ends_iteration
+        )
         self._change_phase(Transition.VOTE_CAST)
         self.is_state_requested = ballot.is_asked
         weights = None if self.is_partial else ballot.weights
-        return VoteCast(self.quorum.id, self.vote, self.voted_for, weights, self._standing(ballot))
-
-    def _standing(self, ballot: Ballot) -> Standing | None:
-        """Return the standing to send with this member's vote, or None if all members are whole."""
-        if not self.partial:
-            return None
-        # A partial member that objects to the step must not become whole by it.
-        if self.is_partial and ballot.objection:
-            return min(ballot.standing, Standing.CHECKING)
-        return ballot.standing if self.is_partial else Standing.WHOLE
+        standing = standing_to_send(ballot, is_partial=self.is_partial) if self.partial else None
+        return VoteCast(self.quorum.id, self.vote, self.voted_for, weights, standing)
 
     def _may_vote(self) -> bool:
         is_interrupted = self.is_frozen or self.is_in_doubt
         return self.is_settled and self.phase is Phase.RUNNING and not is_interrupted
-
-    def _next_quorum(self, quorum: Quorum, ballot: Ballot) -> QuorumId:
-        """Return the quorum to vote for: the newest proposal, or else the current quorum.
-
-        The member puts a proposal off, by voting for the current quorum, in two cases:
-
-        - The proposal keeps only partial members, so nobody would hold the state. The proposal
-          waits until one of them has become whole (P4).
-        - The proposal has joiners, and the script is in the middle of an iteration, such as between
-          the two optimizers of a GAN. A joiner's script starts at the top of its loop, so the
-          proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
-        """
-        newest = max((quorum.id, *self._proposals))
-        if newest == quorum.id:
-            return newest
-        if self.partial and not self._keeps_a_whole_member(self._proposals[newest]):
-            return quorum.id
-        if ballot.ends_iteration or self._joiners_waited_steps >= JOINER_WAIT_STEPS_MAX:
-            return newest
-        has_joiners = not all(map(quorum.is_member, self._proposals[newest].member_ids))
-        if not has_joiners:
-            return newest
-        self._joiners_waited_steps += 1
-        return quorum.id
-
-    def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
-        """Record this rank's ballot. Return the group's vote if it is complete, and effects.
-
-        In a group of one rank the ballot is the whole vote. leader.py overrides this for several.
-        """
-        if self._ends_with_job:
-            return None, self._end_with_job()
-        return self.cast_vote(ballot), []
 
     @property
     def _ends_with_job(self) -> bool:
@@ -771,7 +595,31 @@ class Replica(ReplicaState):
             f"the other groups have finished this job at step {self.step}. This group has returned "
             "after a failure, and its loop would go on past that end, so it ends here"
         )
-        return [NothingLeftToDo("nothing left to do", {"detail": detail}, detail=detail)]
+        return [replica_log.nothing_left_to_do(detail)]
+
+    def _vote_ended(self, event: VoteEnded, now: float) -> list[Effect]:
+        """Commit or abort the step, and adopt a proposal that all members voted for (T4)."""
+        if not self._is_live(event.quorum_id) or self.phase is not Phase.VOTING:
+            return []
+        # The members' digests of their weights differ. The outcome waits for `_compared`.
+        if not event.are_equal:
+            self.deferred_vote = event
+            return []
+        objection = self.objection
+        is_overruled = self.is_partial and event.is_ok and bool(objection)
+        if event.is_ok:
+            self._commit()
+        else:
+            self._abort(self.attempt + 1)
+        if self.partial:
+            self._note_standings(event)
+        assert self.quorum is not None
+        proposal = self._proposals.agreed_in(event, self.quorum)
+        out = self._adopt(proposal) if proposal is not None else []
+        if is_overruled:
+            why = f"its script objected to a step that the others committed ({objection})"
+            out += self._step_aside(Setback.OBJECTED, why, now)
+        return out
 
     def _compared(self, event: Compared, now: float) -> list[Effect]:
         """Handle the result of comparing the weights, after a vote has shown that some differ.
@@ -792,7 +640,7 @@ class Replica(ReplicaState):
             out.append(
                 Log("replicas differ", {"quorum": str(event.quorum_id), "detail": event.detail})
             )
-            out += self._send(Diverged(event.quorum_id, event.detail, differs_here))
+            out += self._link.send(Diverged(event.quorum_id, event.detail, differs_here))
         # NONE means that this group's weights are right, even if another group's differ.
         if event.difference is Difference.NONE:
             return out + self._vote_ended(msgspec.structs.replace(ended, are_equal=True), now)
@@ -807,44 +655,9 @@ class Replica(ReplicaState):
         self.waiting_for = "an invitation to recover the state of the other groups"
         return [*sever, *out]
 
-    def _vote_ended(self, event: VoteEnded, now: float) -> list[Effect]:
-        """Commit or abort the step, and adopt a proposal that all members voted for (T4)."""
-        if not self._is_live(event.quorum_id) or self.phase is not Phase.VOTING:
-            return []
-        # The members' digests of their weights differ. The outcome waits for `_compared`.
-        if not event.are_equal:
-            self.deferred_vote = event
-            return []
-        objection = self.objection
-        is_overruled = self.is_partial and event.is_ok and bool(objection)
-        if event.is_ok:
-            self._commit()
-        else:
-            self._abort(self.attempt + 1)
-        if self.partial:
-            self._note_standings(event)
-        out = self._adopt_if_agreed(event)
-        if is_overruled:
-            why = f"its script objected to a step that the others committed ({objection})"
-            out += self._step_aside(Setback.OBJECTED, why, now)
-        return out
-
-    def _adopt_if_agreed(self, event: VoteEnded) -> list[Effect]:
-        assert self.quorum is not None
-        # `lowest` and `highest` are the oldest and the newest quorum id that any member voted for.
-        # They are equal if all members want the same next quorum.
-        if event.lowest != event.highest or event.lowest <= self.quorum.id:
-            return []
-        proposal = self._proposals.get(event.lowest)
-        if proposal is None:
-            raise LocalProtocolError(
-                f"everybody voted for proposal {event.lowest}, which this member never had"
-            )
-        return self._adopt(proposal)
-
     def _adopt(self, proposal: Quorum) -> list[Effect]:
         """Enter the proposed quorum, or leave the job if this member is not in it."""
-        out = self._send(Adopted(proposal.id))
+        out = self._link.send(Adopted(proposal.id))
         name = str(proposal.id)
         size = len(proposal.members)
         if not proposal.is_member(self.member):
@@ -852,14 +665,16 @@ class Replica(ReplicaState):
             self.others_stay = size > 0
             fields = {"quorum": name, "step": self.step, "others": size}
             return [*out, Left("left", fields, step=self.step, others_stay=self.others_stay)]
-        if self._joiners_waited_steps >= JOINER_WAIT_STEPS_MAX:
-            steps = self._joiners_waited_steps
+        if self._proposals.have_joiners_waited_too_long:
+            steps = self._proposals.joiners_waited_steps
             fields = {"quorum": name, "steps": steps}
             out.append(JoinedWithinIteration("joined within an iteration", fields, steps=steps))
         assert self.quorum is not None
-        # Both values depend on the old quorum. They are stored after `_enter`, which resets them.
-        partial = self._expected_partial_members(proposal)
-        lets_in = not all(map(self.quorum.is_member, proposal.member_ids))
+        # `partial` and `lets_in` depend on the old quorum, but `_enter` resets both fields.
+        partial: dict[int, Standing] = {}
+        if self.runs_along:
+            partial = expected_standings(proposal, set(self.whole_members), self.min_replicas)
+        lets_in = has_joiners(proposal, self.quorum)
         self._enter(proposal)
         self.partial = partial
         self.lets_in = lets_in
@@ -880,28 +695,96 @@ class Replica(ReplicaState):
         if event.peer is not None and 0 <= event.peer < len(self.quorum.members):
             peer = self.quorum.members[event.peer].id
             self._suspects.add(peer)
-        fields: dict[str, object] = {
-            "quorum": str(event.quorum_id),
-            "peer": str(peer),
-            "detail": event.detail,
-        }
         failed = Failed(event.quorum_id, peer, event.detail, event.is_unreachable)
-        return [Log("collective failed", fields), *self._send(failed)]
+        return [replica_log.collective_failed(event, peer), *self._link.send(failed)]
 
-    def _set_start_step(self, step: int | None) -> None:
-        """Make `step` the step at which this process would begin a history."""
-        if step is None:
-            return
-        self.config = dataclasses.replace(self.config, start_step=step)
-        if self.lineage is not None:
-            # The member has begun a history already, as its founder or without a lighthouse. No
-            # step has committed yet, so the step that the history starts from can still change.
-            self.lineage = genesis(self.lineage.history, step)
+    # ---- joiners that run along while they copy the state (P1 to P6)
 
-    def _send(self, message: ToLighthouse) -> list[Effect]:
-        """Send the message, or drop it if the link is down: the next Hello is a full report."""
-        return [Send(message)] if self._is_link_up else []
+    def _handle_joiner_event(
+        self, event: LookForDonor | StepAside | Returned, now: float
+    ) -> list[Effect]:
+        """Handle an event of a process that does not hold the state yet."""
+        match event:
+            case LookForDonor():
+                config = self.config
+                # `_lends_at` has one address for each rank of this group.
+                ranks = len(self._lends_at)
+                return self._link.send(
+                    AskDonor(config.releases, config.min_replicas, config.replica_id, ranks)
+                )
+            case StepAside(quorum_id, setback, detail):
+                is_current = self.quorum is not None and quorum_id == self.quorum.id
+                return self._step_aside(setback, detail, now) if is_current else []
+            case Returned():
+                # The script has begun an iteration, so the group may join again. But a group that
+                # has failed to join too often stays out.
+                self.is_away = self.stays_out
+                return self._link.send(self.heartbeat(now))
 
+    def _step_aside(self, setback: Setback, detail: str, now: float) -> list[Effect]:
+        """Ask for a failure round, in which this member leaves the quorum (P5).
 
-def _log_refusal(message: Refused) -> Log:
-    return Log("refused", {"code": message.code.value, "detail": message.detail})
+        The member waits for that round as it does after a failed collective, but it aborts no
+        collective yet. The others would take an abort for a failure, and their report would reach
+        the lighthouse before this request.
+        """
+        if self.holds_state or self.is_away or self.has_left or self.quorum is None:
+            return []
+        self._setbacks.note(setback, detail)
+        self.needs_all_at_once = self._setbacks.needs_all_at_once
+        self.is_away = True
+        self._resend_failure_at = now + FAILED_AGAIN_S
+        stays_out = self.stays_out
+        if stays_out:
+            self.waiting_for = "the end of the job, since this group stays out"
+        return [
+            replica_log.stepped_aside(setback, detail, stays_out=stays_out),
+            *self._link.send(self.heartbeat(now)),
+            *self._link.send(Failed(self.quorum.id, detail=detail, steps_aside=True)),
+        ]
+
+    def _give_up_place(self) -> list[Effect]:
+        """Leave the quorum, before telling the lighthouse that this member has no state.
+
+        If it stayed, it could get the state a moment later, and that report would be wrong. A
+        partial member also drops what it has copied so far (P4).
+        """
+        out = self._leave_quorum()
+        if self.is_partial:
+            self._drop_state()
+            self.is_away = True
+        return out
+
+    @property
+    def _may_be_late(self) -> bool:
+        """Whether this partial member is in its first steps, and may step aside if late (P6)."""
+        if not self.is_partial or self.is_away or self.has_left or not self._link.is_up:
+            return False
+        knows_pace = self.plan is not None and self.plan.pace_s > 0
+        return knows_pace and self.stopwatch.steps < COLD_STEPS
+
+    def _step_aside_if_late(self, now: float) -> list[Effect]:
+        assert self.plan is not None
+        self._check_lateness_at = now + LATENESS_CHECK_S
+        if self._computing_s(now) <= self._setbacks.patience_s(self.plan.pace_s):
+            return []
+        why = "its first steps are slow: the others go on, and it joins them when it is done"
+        return self._step_aside(Setback.LATE, why, now)
+
+    def _computing_s(self, now: float) -> float:
+        """Return for how many seconds the script has computed without a collective."""
+        activity, seconds = self.stopwatch.activity_at(now)
+        return seconds if activity is Activity.COMPUTING else 0.0
+
+    def _note_standings(self, ended: VoteEnded) -> None:
+        """Record how far the partial members have got. This one may be whole now (P3)."""
+        self.partial = standings_after(ended, self.partial)
+        if self.is_partial and self.rank not in self.partial:
+            self.is_partial = False
+            self._become_whole()
+
+    def _become_whole(self) -> None:
+        """Forget the earlier failures to join, now that this member is whole."""
+        self.may_have_voted_without_state = False
+        self._setbacks.clear()
+        self.needs_all_at_once = False

@@ -1,32 +1,26 @@
 """The fields of a member's state machine, the queries on them, and the basic state changes.
 
-The rules that react to events are in replica.py. A follower (follower.py) has this state too, and
-copies it from its leader.
+Two classes build on ReplicaState. Replica (replica.py) adds the rules that react to events.
+Follower (follower.py) is for the other ranks of a group, and copies the fields from rank 0.
+
+After the fields come the methods: simple questions, what the training thread does next, what the
+member tells others, how its time is counted, and the changes of which the rules are made.
 
 The top of replica.py explains the words *frozen*, *barrier*, *settled* and *in doubt*. Labels such
 as L2 and T1 name rules in docs/protocol.md. In the comments on the fields, "it" is this member.
 """
 
-import enum
 from typing import NamedTuple
 
-from everstep.core.branches import Gap
+from everstep.core.member.attempts import AttemptId, Beginning
+from everstep.core.member.link_state import LinkState
+from everstep.core.member.moves import Build, Compare, Move, Recover, Reduce, Return, Vote, Wait
 from everstep.core.member.partial import Setbacks, Standing
-from everstep.core.member.replica_events import (
-    AttemptId,
-    Beginning,
-    Build,
-    Compare,
-    Move,
-    Recover,
-    Reduce,
-    ReplicaConfig,
-    Return,
-    Vote,
-    VoteEnded,
-    Wait,
-)
+from everstep.core.member.proposals import Proposals
+from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.member.replica_events import VoteEnded
 from everstep.core.member.stopwatch import Stopwatch
+from everstep.core.member.transitions import Transition, after
 from everstep.core.messages import (
     Activity,
     Donor,
@@ -74,45 +68,6 @@ LISTS_KEPT_MAX = 16
 PEERS_NAMED_MAX = 16
 
 
-class Transition(enum.Enum):
-    """A transition between the phases of a step. Its value says when, and by which rule."""
-
-    STATE_TAKEN = "T1, L4: a member without state enters a quorum, or has recovered the state"
-    VOTE_CAST = "T3: the vote is issued, and is a promise from here on"
-    COMMITTED = "T4: everybody voted ok; L2: COMMIT, or the others committed already (late commit)"
-    ABORTED = "T4: somebody voted no; L2: ABORT, or the others aborted already (late abort)"
-    WENT_ON = (
-        "L2: GO_ON; what the script was given stands, and so does the vote, "
-        "which is cast again in the new quorum"
-    )
-    EVICTED = "L5: left out of the quorum, or found to differ from it; the state counts no more"
-
-
-# This table has every transition between the phases of a step. Any other one is our own bug: it
-# raises LocalProtocolError and changes nothing. docs/protocol.md shows the table too.
-#
-# The freeze that a Notice causes is not a transition. The phase stays, so that Ready can report it.
-# It changes again only when the Grant is applied (L2), or when the member is evicted (L5).
-TRANSITIONS: dict[tuple[Phase, Transition], Phase] = {
-    (Phase.RUNNING, Transition.STATE_TAKEN): Phase.RUNNING,
-    (Phase.RUNNING, Transition.VOTE_CAST): Phase.VOTING,
-    (Phase.RUNNING, Transition.WENT_ON): Phase.RUNNING,
-    (Phase.RUNNING, Transition.EVICTED): Phase.RUNNING,
-    (Phase.VOTING, Transition.COMMITTED): Phase.RUNNING,
-    (Phase.VOTING, Transition.ABORTED): Phase.RUNNING,
-    (Phase.VOTING, Transition.WENT_ON): Phase.RUNNING,
-    (Phase.VOTING, Transition.EVICTED): Phase.RUNNING,
-}
-
-
-def after(phase: Phase, transition: Transition) -> Phase:
-    """Return the next phase. Raises LocalProtocolError if `phase` has no such transition."""
-    try:
-        return TRANSITIONS[phase, transition]
-    except KeyError:
-        raise LocalProtocolError(f"{transition.name} cannot happen in phase {phase.name}") from None
-
-
 class DroppedAttempt(NamedTuple):
     """The attempt that was under way when a member lost its state."""
 
@@ -130,20 +85,11 @@ class ReplicaState:
         # -- Its link to the lighthouse.
         # The incarnation is 0 until a Welcome assigns one.
         self.member = MemberId(config.replica_id, 0)
-        # From the last Welcome: the lighthouse's identity, and the ranges of ids that its journal
-        # does not cover (core/branches.py).
+        # The lighthouse's identity, from the last Welcome.
         self.lighthouse = ""
-        self._gaps: tuple[Gap, ...] = ()
-        self._is_link_up = False
+        self._link = LinkState()
         # No Hello is sent before the process is ready to join.
         self._is_ready_to_join = False
-        # When the next heartbeat is due. It is None until a Welcome has come on this link.
-        self._next_beat_at: float | None = None
-        self._beat_interval_s = 0.0
-        # If the lighthouse has refused it as a stranger, this is the reason. Otherwise it is "".
-        self._stranger_because = ""
-        # The last warning for the operator. The same one is not logged twice in a row.
-        self._last_warning = ""
 
         # -- Its quorum.
         self.quorum: Quorum | None = None
@@ -156,10 +102,7 @@ class ReplicaState:
         self.min_replicas = config.min_replicas
         # What it waits for while it has no quorum, for the log.
         self.waiting_for = THE_LIGHTHOUSE
-        self._proposals: dict[QuorumId, Quorum] = {}
-        # For how many steps it has put off a proposal with joiners, because its script was in the
-        # middle of an iteration (T4b).
-        self._joiners_waited_steps = 0
+        self._proposals = Proposals()
         # The newest quorums that it has heard of, including those that were only proposed. The
         # lighthouse sends a new member list as a difference from one of these.
         self._known_quorums: dict[QuorumId, Quorum] = BoundedDict(LISTS_KEPT_MAX)
@@ -203,8 +146,8 @@ class ReplicaState:
         # cases this flag is set, and is sent as `Report.has_dropped`.
         self.may_have_voted_without_state = False
 
-        self._init_running_along()
         self._init_end()
+        self._init_running_along()
         self._init_heartbeats()
 
     def _init_end(self) -> None:
@@ -271,102 +214,6 @@ class ReplicaState:
         # training thread sets this.
         self.counts_by_itself = False
 
-    # ---- time and heartbeats
-
-    def book(self, move: Move, now: float) -> None:
-        """Tell the stopwatch what this move's time counts as, such as training or waiting.
-
-        A *move* is what the training thread must do next (`next_move`). That thread calls this
-        under the lock, before it makes the move.
-        """
-        # A round may have opened and ended while the script computed. Only its id shows that.
-        is_new_round = self.round != self._round_booked
-        if (self.is_in_doubt or is_new_round) and self.lineage is not None:
-            self.stopwatch.note_failure(now)
-        self._round_booked = self.round
-        self.stopwatch.ledger.enter(self._account_of(move), now)
-
-    def _account_of(self, move: Move) -> Account:
-        if self.lineage is None:
-            return Account.WAITING if self.quorum is None else Account.RECOVERING
-        if self.is_partial:
-            return Account.RECOVERING
-        if self.is_in_doubt and not self.is_frozen:
-            return Account.DETECTING
-        if self.is_frozen or not self.is_settled:
-            return Account.RECONFIGURING
-        is_below_minimum = (
-            isinstance(move, Wait)
-            and self.quorum is not None
-            and self._is_below_minimum(self.quorum)
-        )
-        # Some members have entered this quorum without state, and no step has committed since.
-        awaits_joiners = (
-            self.plan is not None
-            and len(self.plan.source_of) > 0  # one entry for each rank without state
-            and self.plan.lineage.step == self.step
-        )
-        if is_below_minimum or awaits_joiners:
-            return Account.WAITING
-        # After a failure, reducing and voting count as reconfiguring until the script runs again.
-        return Account.RECONFIGURING if self.stopwatch.is_disturbed else Account.TRAINING
-
-    def heartbeat(self, now: float) -> Heartbeat:
-        """Return the heartbeat to send now."""
-        stopwatch = self.stopwatch
-        if self._next_beat_at is not None:
-            stopwatch.note_heartbeat(self._next_beat_at, now)
-        if not self.holds_state:
-            # A joiner holds the state only once every rank has its part. Heartbeats repeat the
-            # latest report of a fetch until then, and for REPORT_REPEAT_S after that.
-            self._recovery_until = now + REPORT_REPEAT_S
-        activity, activity_s = stopwatch.activity_at(now)
-        failed_save = None
-        if (failure := self.failed_save) is not None:
-            failed_at, reason = failure
-            failed_save = (max(0.0, now - failed_at), reason)
-        return Heartbeat(
-            step=max(0, self.step),
-            phase=int(self.phase),
-            activity=activity,
-            activity_s=activity_s,
-            section=stopwatch.section,
-            steps=stopwatch.steps,
-            longest_s=stopwatch.longest_s,
-            computed_ms=stopwatch.computed_ms(),
-            spent=stopwatch.ledger.spent(now),
-            recovery=self._recovery if now < self._recovery_until else None,
-            job_time=stopwatch.job_time,
-            full_pace=stopwatch.full_pace,
-            saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
-            failed_save=failed_save,
-            loss=self.loss,
-            # After a restart, a loop that counts by itself may run past the job's last step.
-            may_overrun=self.counts_by_itself and self.has_returned,
-            is_partial=self.is_partial,
-            is_away=self.is_away,
-            stays_out_for=self._setbacks.stays_out_for,
-        )
-
-    def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
-        """Report how the current fetch is going. Any thread may call this, under the lock.
-
-        The beginning and the end of a fetch are sent to the lighthouse at once.
-        """
-        begins_or_ends = self._store_recovery_report(report)
-        is_welcomed = self._next_beat_at is not None
-        if begins_or_ends and is_welcomed:
-            return [Send(self.heartbeat(now))]
-        return []
-
-    def _store_recovery_report(self, report: RecoveryReport) -> bool:
-        """Keep the report for the heartbeats. Return whether a fetch begins or ends with it."""
-        before = self._recovery
-        self._recovery = report
-        if before is None:
-            return True
-        return before.quorum_id != report.quorum_id or before.outcome != report.outcome
-
     # ---- questions
 
     @property
@@ -389,7 +236,7 @@ class ReplicaState:
 
         This equals the lighthouse's heartbeat timeout.
         """
-        return BEATS_MISSED * self._beat_interval_s
+        return BEATS_MISSED * self._link.beat_interval_s
 
     @property
     def step(self) -> int:
@@ -436,6 +283,32 @@ class ReplicaState:
         is_undecided = self.plan is None and not self.is_settled and not self.is_in_doubt
         return is_undecided and self.quorum is not None and not self.is_frozen and not self.has_left
 
+    def _is_below_minimum(self, quorum: Quorum) -> bool:
+        return len(quorum.members) - len(self.partial) < self.min_replicas
+
+    @property
+    def attempt_id(self) -> AttemptId:
+        return AttemptId(self.step, self.attempt, self.evictions)
+
+    def given_in(self, attempt_id: AttemptId) -> int:
+        """Return how many units the script gets in an attempt, even if the state was dropped since.
+
+        Suppose that rank 0's script has got a unit, and the group is evicted before the slower
+        rank 1 has handed that unit to its script. Rank 0's script goes on, and may wait for rank 1
+        in a collective of the group. So rank 1's script must still get the unit.
+        """
+        if attempt_id == self.attempt_id:
+            return self.units
+        dropped = self._dropped_attempt
+        return dropped.units if dropped is not None and dropped.attempt_id == attempt_id else 0
+
+    @property
+    def has_leader_begun(self) -> bool:
+        """Whether the leader has begun this rank's next attempt. It is True only on followers."""
+        return False
+
+    # ---- what the training thread does next
+
     def next_move(self, *, at_vote: bool = False) -> Move:
         """Return what the training thread must do next.
 
@@ -475,23 +348,6 @@ class ReplicaState:
             runs_along=rank in plan.partial,
         )
 
-    def _claim(self) -> Claim:
-        return Claim(
-            self.lineage if self.holds_state else None,
-            self.attempt,
-            self.units,
-            # A member that is to leave lets nobody run along. The quorum then pauses for the
-            # transfer, so the joiners have the state sooner.
-            runs_along=self.runs_along and not self.wants_to_leave,
-            is_partial=self.is_partial,
-            has_older_state=self._has_older_state,
-            min_replicas=self.min_replicas,
-            pace_s=self.stopwatch.pace_s,
-        )
-
-    def _is_below_minimum(self, quorum: Quorum) -> bool:
-        return len(quorum.members) - len(self.partial) < self.min_replicas
-
     def _move_to_vote(self, quorum: Quorum) -> Move:
         """Return Vote, or Wait if the quorum is too small to commit and no other is proposed."""
         # Only the first vote of an attempt checks the quorum's size. A vote that is cast again
@@ -506,27 +362,6 @@ class ReplicaState:
         # A quorum below `min_replicas` cannot commit, but votes no if a new quorum is proposed. The
         # vote lets the joiners in, since a proposal is adopted even if the step aborts (T4).
         return Vote(quorum, must_be_no=lacks_members)
-
-    @property
-    def attempt_id(self) -> AttemptId:
-        return AttemptId(self.step, self.attempt, self.evictions)
-
-    def given_in(self, attempt_id: AttemptId) -> int:
-        """Return how many units the script gets in an attempt, even if the state was dropped since.
-
-        Suppose that rank 0's script has got a unit, and the group is evicted before the slower
-        rank 1 has handed that unit to its script. Rank 0's script goes on, and may wait for rank 1
-        in a collective of the group. So rank 1's script must still get the unit.
-        """
-        if attempt_id == self.attempt_id:
-            return self.units
-        dropped = self._dropped_attempt
-        return dropped.units if dropped is not None and dropped.attempt_id == attempt_id else 0
-
-    @property
-    def has_leader_begun(self) -> bool:
-        """Whether the leader has begun this rank's next attempt. It is True only on followers."""
-        return False
 
     def beginning(self) -> Beginning:
         """Describe an attempt that this group would begin now."""
@@ -543,6 +378,23 @@ class ReplicaState:
             quorum_id=quorum.id,
             rank=rank,
             partial_members=tuple(quorum.member_ids[each] for each in self.partial),
+        )
+
+    # ---- what the member tells the other members and the lighthouse
+
+    def _claim(self) -> Claim:
+        """Return this member's state, as it tells the other members in the barrier."""
+        return Claim(
+            self.lineage if self.holds_state else None,
+            self.attempt,
+            self.units,
+            # A member that is to leave lets nobody run along. The quorum then pauses for the
+            # transfer, so the joiners have the state sooner.
+            runs_along=self.runs_along and not self.wants_to_leave,
+            is_partial=self.is_partial,
+            has_older_state=self._has_older_state,
+            min_replicas=self.min_replicas,
+            pace_s=self.stopwatch.pace_s,
         )
 
     def report(self) -> Report:
@@ -579,16 +431,111 @@ class ReplicaState:
             init_sync=config.init_sync,
             start_step=config.start_step,
             workers=config.workers,
-            quorum=self.quorum if self._stranger_because else None,
+            quorum=self.quorum if self._link.stranger_because else None,
             gone=tuple(self._suspects)[:NAMES_MAX] if self.quorum is not None else (),
             script=config.script,
             releases=config.releases,
             drain_grace_s=config.drain_grace_s,
-            gaps=self._gaps,
+            gaps=self._link.gaps,
             peers=tuple(member.replica_id for member in peers),
             round=self.round,
             lends_at=self._lends_at if self.runs_along else (),
         )
+
+    def heartbeat(self, now: float) -> Heartbeat:
+        """Return the heartbeat to send now."""
+        stopwatch = self.stopwatch
+        if self._link.next_beat_at is not None:
+            stopwatch.note_heartbeat(self._link.next_beat_at, now)
+        if not self.holds_state:
+            # A joiner holds the state only once every rank has its part. Heartbeats repeat the
+            # latest report of a fetch until then, and for REPORT_REPEAT_S after that.
+            self._recovery_until = now + REPORT_REPEAT_S
+        activity, activity_s = stopwatch.activity_at(now)
+        failed_save = None
+        if (failure := self.failed_save) is not None:
+            failed_at, reason = failure
+            failed_save = (max(0.0, now - failed_at), reason)
+        return Heartbeat(
+            step=max(0, self.step),
+            phase=int(self.phase),
+            activity=activity,
+            activity_s=activity_s,
+            section=stopwatch.section,
+            steps=stopwatch.steps,
+            longest_s=stopwatch.longest_s,
+            computed_ms=stopwatch.computed_ms(),
+            spent=stopwatch.ledger.spent(now),
+            recovery=self._recovery if now < self._recovery_until else None,
+            job_time=stopwatch.job_time,
+            full_pace=stopwatch.full_pace,
+            saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
+            failed_save=failed_save,
+            loss=self.loss,
+            # After a restart, a loop that counts by itself may run past the job's last step.
+            may_overrun=self.counts_by_itself and self.has_returned,
+            is_partial=self.is_partial,
+            is_away=self.is_away,
+            stays_out_for=self._setbacks.stays_out_for,
+        )
+
+    def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
+        """Report how the current fetch is going. Any thread may call this, under the lock.
+
+        The beginning and the end of a fetch are sent to the lighthouse at once.
+        """
+        begins_or_ends = self._store_recovery_report(report)
+        if begins_or_ends and self._link.is_welcomed:
+            return [Send(self.heartbeat(now))]
+        return []
+
+    def _store_recovery_report(self, report: RecoveryReport) -> bool:
+        """Keep the report for the heartbeats. Return whether a fetch begins or ends with it."""
+        before = self._recovery
+        self._recovery = report
+        if before is None:
+            return True
+        return before.quorum_id != report.quorum_id or before.outcome != report.outcome
+
+    # ---- how its time is counted
+
+    def book(self, move: Move, now: float) -> None:
+        """Tell the stopwatch what this move's time counts as, such as training or waiting.
+
+        A *move* is what the training thread must do next (`next_move`). That thread calls this
+        under the lock, before it makes the move.
+        """
+        # A round may have opened and ended while the script computed. Only its id shows that.
+        is_new_round = self.round != self._round_booked
+        if (self.is_in_doubt or is_new_round) and self.lineage is not None:
+            self.stopwatch.note_failure(now)
+        self._round_booked = self.round
+        self.stopwatch.ledger.enter(self._account_of(move), now)
+
+    def _account_of(self, move: Move) -> Account:
+        if self.lineage is None:
+            return Account.WAITING if self.quorum is None else Account.RECOVERING
+        if self.is_partial:
+            return Account.RECOVERING
+        if self.is_in_doubt and not self.is_frozen:
+            return Account.DETECTING
+        if self.is_frozen or not self.is_settled:
+            return Account.RECONFIGURING
+        is_below_minimum = (
+            isinstance(move, Wait)
+            and self.quorum is not None
+            and self._is_below_minimum(self.quorum)
+        )
+        # Some members have entered this quorum without state, and no step has committed since.
+        awaits_joiners = (
+            self.plan is not None
+            and len(self.plan.source_of) > 0  # one entry for each rank without state
+            and self.plan.lineage.step == self.step
+        )
+        if is_below_minimum or awaits_joiners:
+            return Account.WAITING
+        # After a failure, reducing and voting count as reconfiguring until the script runs again.
+        return Account.RECONFIGURING if self.stopwatch.is_disturbed else Account.TRAINING
 
     # ---- entering and leaving quorums
 
@@ -625,10 +572,8 @@ class ReplicaState:
         self.deferred_vote = None
         self.is_settled = False
         self._suspects.clear()
-        self._joiners_waited_steps = 0
         self._known_quorums[quorum.id] = quorum
-        for older in [proposed for proposed in self._proposals if proposed <= quorum.id]:
-            del self._proposals[older]
+        self._proposals.note_entered(quorum.id)
 
     def _resolve(self, quorum_id: QuorumId, change: MembersChange) -> Quorum | None:
         """Return the quorum that `change` describes, or None if its base is no longer kept."""

@@ -12,9 +12,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from everstep.core.member.replica_events import (
-    RankBeat,
-)
+from everstep.core.member.group_messages import RankBeat
 from everstep.core.messages import (
     MODEL,
     Activity,

@@ -1,0 +1,56 @@
+"""The settings and the events that an agent gives to its Council (council.py).
+
+A *council* is the agents that have agreed on one lighthouse. Its *voters* elect the *leader*, which
+runs that lighthouse. An *endpoint* is an address in `--rdzv-endpoint`.
+"""
+
+import dataclasses
+
+import msgspec
+
+from everstep.core.failover.letters import Letter, Peer
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class CouncilConfig:
+    """This agent's identity, and the addresses (host:port) where it looks for the others."""
+
+    me: Peer
+    # The addresses in `--rdzv-endpoint`. Other nodes usually have the same, but need not.
+    endpoints: tuple[str, ...]
+    # The addresses of the job's nodes, as the scheduler lists them.
+    listed: tuple[str, ...] = ()
+    # This node has seen the job's voters at these addresses.
+    remembered: tuple[str, ...] = ()
+    # How long this agent waits before it may found a council. It is None if the agent listens at no
+    # endpoint. Such an agent neither founds a council nor forces the lead of its own accord.
+    founds_after_s: float | None = None
+    # Whether this agent is willing to be a voter.
+    volunteers: bool = True
+    # The id of a council with which this node has already finished the job. Its last agents may
+    # still be ending, and this agent does not join it again.
+    finished_with: str = ""
+
+    @property
+    def is_at_endpoint(self) -> bool:
+        return self.founds_after_s is not None
+
+
+class NoAnswer(msgspec.Struct, frozen=True):
+    """No agent of this job could be reached at the address."""
+
+    address: str
+    # True if the host has answered, which proves that no agent of this job is there. If False, the
+    # host may only be unreachable.
+    is_certain: bool
+
+
+class Leave(msgspec.Struct, frozen=True):
+    """This agent is about to exit. It should first wait until `Council.may_exit` is true."""
+
+
+class ForceLead(msgspec.Struct, frozen=True):
+    """The operator says that the other voters are gone for good. Ignored while somebody leads."""
+
+
+Event = Letter | NoAnswer | Leave | ForceLead

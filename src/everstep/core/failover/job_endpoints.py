@@ -1,0 +1,66 @@
+"""The endpoints of a job, by which its agents tell it from other jobs (V11 of docs/protocol.md).
+
+An *endpoint* is an address in `--rdzv-endpoint`. Two jobs may have the same token and id, and
+differ only in their endpoints. An agent (council.py) *polls* another by sending it a `View`, and
+gets a `View` as the answer. Each `View` lists the endpoints that its sender knows.
+"""
+
+from collections.abc import Iterator
+
+from everstep.core.failover.council_inputs import CouncilConfig
+from everstep.core.failover.letters import View
+from everstep.core.types import OrderedSet, host_and_port
+
+ENDPOINTS_MAX = 64
+# `add_stable_addresses` keeps this many addresses, the newest ones.
+ABSENT_MAX = 16
+
+
+class JobEndpoints:
+    """This agent's own endpoints, and those of the other agents of its council."""
+
+    def __init__(self, config: CouncilConfig) -> None:
+        self._config = config
+        self._endpoints = OrderedSet(config.endpoints)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._endpoints)
+
+    def learn_from(self, view: View) -> None:
+        """Add the endpoints in the view of another agent of this council."""
+        for endpoint in view.endpoints:
+            if len(self._endpoints) < ENDPOINTS_MAX:
+                self._endpoints.add(endpoint)
+
+    def is_of_this_job(self, view: View) -> bool:
+        """Return whether the view's sender runs this job, and not another with its token and id.
+
+        An endpoint in common proves it, but one endpoint may have two spellings. Suppose agent A
+        has the endpoint "node0:29400", and B has "10.0.0.1:29400". A polls its endpoint, and that
+        reaches B, which listens at its own endpoint. Then both spellings name the same place.
+        """
+        if any(endpoint in self._endpoints for endpoint in view.endpoints):
+            return True
+        if not view.is_answer:
+            # We are B if the sender has polled its own endpoint, and we listen at ours.
+            return view.asked_at in view.endpoints and self._config.is_at_endpoint
+        if view.asked_at not in self._endpoints:
+            return False
+        if view.is_at_endpoint:
+            # We are A: we have polled our endpoint, and the sender listens at its own.
+            return True
+        has_been_in_job = bool(self._config.remembered)
+        # If this node is new, it accepts the sender: a new node may name any of the job's living
+        # nodes as its endpoint. If this node has been in the job, the job knows our endpoints. The
+        # sender knows none of them, so it runs another job.
+        return not has_been_in_job
+
+    def add_stable_addresses(self, known: tuple[str, ...], new: tuple[str, ...]) -> tuple[str, ...]:
+        """Return `known` plus those `new` addresses that have the port of an endpoint.
+
+        Only those are worth polling later: an agent that restarts on that node listens on the same
+        port again. Any other port was just a free one, and may belong to another process by then.
+        """
+        ports = {host_and_port(endpoint)[1] for endpoint in self._config.endpoints}
+        kept = [address for address in new if host_and_port(address)[1] in ports]
+        return tuple(dict.fromkeys((*known, *kept)))[-ABSENT_MAX:]

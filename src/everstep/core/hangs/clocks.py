@@ -1,0 +1,125 @@
+"""Which timeouts are running for a rank, given what a poll of it has shown (rank_view.py).
+
+A *clock* is an activity that has a limit, such as an open *section* (a named part of the script) or
+the time since the last heartbeat. A limit is *given* by the user, *calculated* by the script, or
+*learned* (limits.py). hang.py asks `running_clocks`, and decides what follows when one runs out.
+
+These are the rules. hang.py has the others, R5 to R7.
+
+R1  The initial limit runs from the start of the process to its first heartbeat or section. It
+    covers imports, joining and loading.
+R2  Heartbeats, sections and the time outside of sections are judged independently, each from the
+    rank's first use of it. A learned heartbeat limit is suspended during a section, and restarts
+    after it. Otherwise the script's first long validation without heartbeats would count as a hang,
+    even within a section.
+R3  Every open section of every thread counts, nested or not. "Outside" means that the training
+    thread is in no section.
+R4  A stopped process (state T) has a limit of its own. So has an uninterruptible one (state D)
+    that uses no CPU time.
+"""
+
+import dataclasses
+import enum
+
+import msgspec
+
+from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy, Limits
+from everstep.core.hangs.rank_view import STATE_STOPPED, STATE_UNINTERRUPTIBLE, View
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class HangPolicy:
+    """The limits of a node's ranks, in seconds. None means that there is no limit."""
+
+    initial_s: float | None = None
+    # These are the limits of heartbeats and sections.
+    limits: LimitPolicy = dataclasses.field(default_factory=LimitPolicy)
+    stopped_s: float | None = 30.0
+    uninterruptible_s: float | None = 600.0
+    # A rank becomes suspect after this fraction of a limit.
+    soft_share: float = 0.5
+
+
+class Mechanism(enum.Enum):
+    """The kinds of limits that can run out."""
+
+    # The rank has given no sign of life since its process was started.
+    INITIAL = "initial"
+    # The next heartbeat does not come.
+    HEARTBEAT = "heartbeat"
+    # A section is open for too long.
+    SECTION = "section"
+    # The training thread is in no section for too long.
+    OUTSIDE = "out-of-section"
+    # A signal has stopped the process.
+    STOPPED = "stopped"
+    # The process waits in the kernel, for a disk, a network file system or a driver.
+    UNINTERRUPTIBLE = "uninterruptible"
+
+
+class Clock(msgspec.Struct, frozen=True):
+    """An activity with a limit, and when it began."""
+
+    mechanism: Mechanism
+    since: float
+    limit_s: float
+    section: str = ""
+
+    def describe(self, now: float) -> str:
+        """Describe this activity, its age and its limit, for a log line."""
+        age = now - self.since
+        what = {
+            Mechanism.INITIAL: f"no heartbeat and no section in the {age:.1f} s since its start",
+            Mechanism.HEARTBEAT: f"no heartbeat for {age:.1f} s",
+            Mechanism.SECTION: f"section {self.section!r} open for {age:.1f} s",
+            Mechanism.OUTSIDE: f"in no section for {age:.1f} s",
+            Mechanism.STOPPED: f"stopped by a signal for {age:.1f} s",
+            Mechanism.UNINTERRUPTIBLE: f"in the kernel, uninterruptible, for {age:.1f} s",
+        }[self.mechanism]
+        return f"{what} (limit {self.limit_s:.1f} s)"
+
+
+def running_clocks(
+    view: View, policy: HangPolicy, limits: Limits, *, spawned_at: float, state_since: float
+) -> list[Clock]:
+    """Return all activities of a rank that have a limit now.
+
+    The rank's process began at `spawned_at`, and has been in `view.state` since `state_since`.
+    """
+    clocks: list[Clock] = []
+
+    def add(mechanism: Mechanism, since: float, limit_s: float | None, section: str = "") -> None:
+        if limit_s is not None:
+            clocks.append(Clock(mechanism, since, limit_s, section))
+
+    if view.state == STATE_STOPPED:
+        add(Mechanism.STOPPED, state_since, policy.stopped_s)
+    if view.state == STATE_UNINTERRUPTIBLE:
+        add(Mechanism.UNINTERRUPTIBLE, state_since, policy.uninterruptible_s)
+    if view.is_monitoring_off:
+        return clocks
+    if not view.has_shown_life:
+        add(Mechanism.INITIAL, spawned_at, policy.initial_s)
+    if (heartbeat_since := _heartbeat_since(view, limits)) is not None:
+        add(Mechanism.HEARTBEAT, heartbeat_since, limits.limit(HEARTBEAT))
+    for section in view.sections:
+        # If another component judges the section, only a given or calculated limit applies.
+        if section.has_own_timeout and limits.is_left_to_learning(section.name):
+            continue
+        limit_s = limits.limit(section.name, section.is_mixed or section.is_cold)
+        add(Mechanism.SECTION, section.since, limit_s, section.name)
+    if view.outside_since is not None:
+        add(Mechanism.OUTSIDE, view.outside_since, limits.limit(OUTSIDE))
+    return clocks
+
+
+def _heartbeat_since(view: View, limits: Limits) -> float | None:
+    """Return the start of the heartbeat timeout, or None if it is not running (R2)."""
+    if view.heartbeat_at is None:
+        return None
+    if not limits.is_left_to_learning(HEARTBEAT):
+        return view.heartbeat_at
+    # A learned limit is suspended during a section, and restarts after it.
+    if view.sections:
+        return None
+    return max(view.heartbeat_at, view.outside_since or 0.0)

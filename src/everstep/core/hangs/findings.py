@@ -1,0 +1,37 @@
+"""What the search for hangs (hang.py) reports about a rank: it is suspect, cleared, or hung.
+
+A *clock* is an activity that has a limit, such as an open section of the script (clocks.py). Its
+*soft* deadline comes after a fraction of the limit, and its *hard* deadline is the limit itself.
+"""
+
+import msgspec
+
+from everstep.core.hangs.clocks import Clock
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """News about one rank. `detail` is for people."""
+
+    rank: int
+    detail: str
+
+
+class Suspected(Finding, frozen=True):
+    """The rank has passed the soft deadline of `clock`."""
+
+    clock: Clock
+
+
+class Cleared(Finding, frozen=True):
+    """The rank was suspect and makes progress again."""
+
+
+class Hung(Finding, frozen=True):
+    """The rank has passed the hard deadline of `clock`."""
+
+    clock: Clock
+    # The ranks that wait for the hung one, each with the section in which it waits.
+    waiting: tuple[tuple[int, str], ...] = ()
+    # A rank without a limit of its own is judged by the limit of a rank that waits for it.
+    # In that case `judged_by_limit_of` is the waiting rank, and `clock` belongs to that rank too.
+    judged_by_limit_of: int | None = None

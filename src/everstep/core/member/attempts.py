@@ -1,0 +1,66 @@
+"""Describes an attempt, which is one try at a step: its id, how it begins, and how it ends.
+
+All ranks of a replica group get the same values from their *leader* (rank 0), so that their scripts
+draw matching samples and see the same result. A *quorum rank* is a group's position in the quorum.
+"""
+
+import msgspec
+
+from everstep.core.member.partial import Standing
+from everstep.core.types import MemberId, QuorumId
+
+
+class AttemptId(msgspec.Struct, frozen=True, array_like=True):
+    """Identifies one attempt at a step. It stays the same if a failure changes the quorum."""
+
+    step: int
+    attempt: int
+    # How many times the group has lost its state before this attempt.
+    evictions: int
+
+
+class Beginning(msgspec.Struct, frozen=True):
+    """An attempt, and the quorum at the moment when the leader began it. All ranks get the same.
+
+    `members` are the quorum's members without the partial ones, ordered by quorum rank. They
+    determine which samples a rank draws.
+    """
+
+    attempt_id: AttemptId
+    members: tuple[MemberId, ...]
+    member: MemberId  # this group
+    # The remaining fields are set only if the quorum has partial members.
+    # Each partial member's progress, by quorum rank.
+    partial: dict[int, Standing] = {}
+    # Maps each partial member's quorum rank to the quorum rank of its donor.
+    donors: dict[int, int] = {}
+    quorum_id: QuorumId | None = None
+    # This group's quorum rank.
+    rank: int = -1
+    partial_members: tuple[MemberId, ...] = ()
+
+    @property
+    def is_partial(self) -> bool:
+        return self.rank in self.partial
+
+
+class Outcome(msgspec.Struct, frozen=True, array_like=True):
+    """How an attempt ended."""
+
+    committed: bool
+    # How many steps have committed. It is -1 if the group has lost its state.
+    step: int
+    # Why the step did not commit.
+    why: str
+    # Whether a checkpoint is due.
+    saves: bool = False
+    # The vote has let joiners in, who wait for the beginning of the next step.
+    lets_in: bool = False
+    # A group that has not joined yet wants to read this group's state.
+    is_asked: bool = False
+    # Some group of the quorum has returned after a failure.
+    has_returned_members: bool = False
+
+    @property
+    def has_lost_state(self) -> bool:
+        return self.step < 0

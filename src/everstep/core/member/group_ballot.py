@@ -1,0 +1,52 @@
+"""Combines the ballots of a replica group's ranks into the one with which the group votes.
+
+A *ballot* is one rank's vote on a step, with a record of how it has computed the step (moves.py).
+The group's leader (leader.py) calls `group_ballot` once it has the ballots of all ranks.
+"""
+
+import hashlib
+from collections.abc import Mapping
+
+import msgspec
+
+from everstep.core.member.group_messages import LEADER_RANK
+from everstep.core.member.moves import Ballot
+
+
+def group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
+    """Return the group's ballot, made from the ballots of all its ranks."""
+    ballots = [ballot for _, ballot in sorted(by_rank.items())]
+    weights = [ballot.weights for ballot in ballots]
+    is_compared = any(digest is not None for digest in weights)
+    return msgspec.structs.replace(
+        ballots[LEADER_RANK],
+        objection=_group_objection(ballots),
+        samples=_digest([ballot.samples for ballot in ballots]),
+        weights=_group_weights(weights) if is_compared else None,
+        # A partial member has copied the state only as far as its slowest rank has.
+        standing=min(ballot.standing for ballot in ballots),
+        # This tells whether a joiner wants to read the state of any rank.
+        is_asked=any(ballot.is_asked for ballot in ballots),
+    )
+
+
+def _group_objection(ballots: list[Ballot]) -> str:
+    """Return why the group votes no, or "". The ballots are in rank order."""
+    for rank, ballot in enumerate(ballots):
+        if ballot.objection:
+            return ballot.objection if rank == LEADER_RANK else f"rank {rank}: {ballot.objection}"
+    # The ranks must agree on how much data each member has drawn (`shares`), and on the quorum in
+    # which the step's first unit was reduced (`reduced_in`). Both differences get the same text.
+    if len({(ballot.shares, ballot.reduced_in) for ballot in ballots}) > 1:
+        return "the ranks of this group contributed different numbers of batches"
+    return ""
+
+
+def _digest(parts: list[bytes]) -> bytes:
+    return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
+
+
+def _group_weights(weights: list[int | None]) -> int:
+    """Combine the ranks' 62-bit digests of their weights into one digest of 62 bits."""
+    digest_64_bits = int.from_bytes(_digest([repr(weights).encode()])[:8], "little")
+    return digest_64_bits >> 2

@@ -1,0 +1,158 @@
+"""The messages among the ranks of one replica group.
+
+Rank 0 is the *leader* (leader.py), and the other ranks are its *followers* (follower.py). Only the
+leader's state machine takes part in the protocol with other groups. A follower reports its events
+to the leader, and keeps what the leader has sent last.
+
+Each follower has one ordered connection to the leader (link/group_channel.py), which is never
+reopened: when it ends, the group ends. docs/protocol.md has the whole picture.
+"""
+
+import msgspec
+
+from everstep.core.member.attempts import AttemptId, Outcome
+from everstep.core.member.moves import Ballot
+from everstep.core.member.partial import Standing
+from everstep.core.member.replica_events import EventOfAnyRank
+from everstep.core.messages import Activity, Donor, Refused
+from everstep.core.recovery import RecoveryPlan, RecoveryReport
+from everstep.core.types import FailureRound, Lineage, MemberId, Quorum, QuorumId
+
+LEADER_RANK = 0
+
+# ---- a follower to the leader
+
+# A RankEvent happens on every rank of a group, and the followers report it to the leader.
+RankEvent = EventOfAnyRank | Ballot
+
+
+class StepKey(msgspec.Struct, frozen=True, array_like=True):
+    """An attempt at a step in one quorum. Reports about an older one are ignored."""
+
+    quorum_id: QuorumId
+    step: int
+    attempt: int
+
+
+class RankBeat(msgspec.Struct, frozen=True, array_like=True, tag="beat"):
+    """A follower's heartbeat to its leader. The fields mean the same as in Heartbeat.
+
+    Heartbeat (core/messages.py) is what the leader sends to the lighthouse for the whole group.
+    While one rank is silent, the leader sends none (vouching.py).
+    """
+
+    activity: Activity = Activity.STARTING
+    activity_s: float = 0.0
+    section: str = ""
+    longest_s: float = 0.0
+    recovery: RecoveryReport | None = None
+    computed_ms: dict[str, int] = {}
+
+
+class RankFroze(msgspec.Struct, frozen=True, array_like=True, tag="froze"):
+    """The rank has aborted its collectives for this failure round."""
+
+    round: FailureRound
+
+
+class RankDid(msgspec.Struct, frozen=True, array_like=True, tag="did"):
+    """A follower reports an event to its leader.
+
+    A ballot, a reduced unit and a comparison come with the `key` of their attempt, and are ignored
+    if that attempt is over. For all other events `key` is None.
+    """
+
+    event: RankEvent
+    key: StepKey | None = None
+
+
+ToLeader = RankBeat | RankFroze | RankDid
+
+
+# ---- the leader to all followers
+
+
+class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=True):
+    """The leader's state, as far as the followers need it. The leader sends it on every change.
+
+    A field without a comment is the attribute of that name in ReplicaState (replica_state.py).
+    """
+
+    member: MemberId
+    lighthouse: str
+    round: FailureRound
+    # The newest quorum whose collectives must be aborted.
+    severed: QuorumId | None
+    # `quorum_id` and `quorum` are None if the group is in no quorum. To keep the message small,
+    # `quorum` is also None if the last View had the same quorum.
+    quorum_id: QuorumId | None
+    quorum: Quorum | None
+    lineage: Lineage | None
+    attempt: int
+    # The number of final units in this attempt. Every rank's script gets them, whatever fails.
+    units: int
+    evictions: int
+    # The quorum's barrier has ended, and this group holds the state or runs along.
+    is_settled: bool
+    # The lighthouse has announced a failure (Notice), and has not granted the next quorum yet.
+    is_frozen: bool
+    # A collective has failed, and the lighthouse has not decided yet.
+    is_in_doubt: bool
+    # The group has left, or the leader's script is at its end.
+    has_left: bool
+    others_stay: bool
+    # The vote has shown that weights differ, and every rank must find out whose.
+    is_comparing: bool
+    plan: RecoveryPlan | None
+    refusal: Refused | None
+    waiting_for: str
+    # The interval of the group's heartbeats, as the lighthouse has set it.
+    beat_interval_s: float
+    partial: dict[int, Standing] = {}
+    needs_all_at_once: bool = False
+    donor: Donor = Donor()
+    donors_named: int = 0
+    # The group is asked to leave or has left (Replica.is_departing).
+    is_departing: bool = False
+    # The script has ended on some rank of the group.
+    has_some_script_ended: bool = False
+
+
+class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
+    """The leader's script has begun an attempt, and the followers must begin it too.
+
+    The attempt belongs to the quorum in the last View.
+    """
+
+    # Its serial number among all attempts of this start of the group, counted from 1.
+    number: int
+    # This is the attempt, not a batch of data. The name stays, since fields of messages are never
+    # renamed.
+    batch: AttemptId
+
+
+class Decided(msgspec.Struct, frozen=True, array_like=True, tag="decided"):
+    """The attempt with this serial number has ended with this outcome."""
+
+    number: int
+    outcome: Outcome
+
+
+class AllLeft(msgspec.Struct, frozen=True, array_like=True, tag="all-left"):
+    """Every rank has left, so the processes may end."""
+
+
+class GroupEnds(msgspec.Struct, frozen=True, array_like=True, tag="group-ends"):
+    """This process must end, because another rank has died or the leader gives up."""
+
+    detail: str
+
+
+ToFollower = View | Began | Decided | AllLeft | GroupEnds
+
+
+class FromRank(msgspec.Struct, frozen=True):
+    """A follower's message, as an event of the leader's state machine."""
+
+    rank: int
+    message: ToLeader

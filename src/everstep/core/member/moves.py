@@ -1,0 +1,130 @@
+"""The *moves*, by which a member's state machine tells the training thread what to do next.
+
+The training thread asks `next_move()` (replica_state.py), makes the move, and reports the result as
+an event (replica_events.py). The move Vote also needs the last two classes: the thread hands the
+machine a Ballot, and gets back the VoteCast that it exchanges with the other groups.
+
+A *rank* is a process of one group here. A *quorum rank* is a group's position in the quorum.
+"""
+
+import msgspec
+
+from everstep.core.member.partial import Standing
+from everstep.core.recovery import Claim
+from everstep.core.types import Lineage, Quorum, QuorumId
+
+
+class Wait(msgspec.Struct, frozen=True):
+    """Wait until the link's thread changes the machine's state. `why` names what is awaited."""
+
+    why: str
+
+
+class Build(msgspec.Struct, frozen=True):
+    """Build this quorum's process group, and exchange `claim` in its first collective, the barrier.
+
+    Then report BarrierEnded. The claim tells the other members which state this one holds.
+    """
+
+    quorum: Quorum
+    claim: Claim
+
+
+class Recover(msgspec.Struct, frozen=True):
+    """Fetch the live state of `lineage`, and report StateRecovered.
+
+    `donors` are the quorum ranks of the members that serve this state. `source` is the first donor.
+    """
+
+    quorum: Quorum
+    source: int
+    lineage: Lineage
+    donors: tuple[int, ...] = ()
+    # The group will be a partial member. So it may leave large tensors for later.
+    runs_along: bool = False
+
+
+class Reduce(msgspec.Struct, frozen=True):
+    """Reduce the step's next unit in this quorum, and report UnitReduced.
+
+    The next unit is the first one that the script has not been given.
+    """
+
+    quorum: Quorum
+    attempt: int
+
+
+class Vote(msgspec.Struct, frozen=True):
+    """Call `cast_ballot`, issue the vote that it returns, and report VoteEnded.
+
+    `must_be_no` is set if the quorum has too few members to commit.
+    """
+
+    quorum: Quorum
+    must_be_no: bool = False
+
+
+class Apply(msgspec.Struct, frozen=True):
+    """Load the fetched state now, whatever else has happened, and report Applied.
+
+    In a group of several ranks, each rank gets this move once all of them have fetched their parts.
+    The donors must not change their state during a fetch, so they wait in a collective meanwhile.
+    The rank first joins that collective, which releases them, and then loads the state. A group of
+    one rank needs no such move: it does both at the end of Recover.
+    """
+
+
+class Compare(msgspec.Struct, frozen=True):
+    """Work out, together with the other members, whose weights differ. Then report Compared.
+
+    The vote has shown that the members' digests are not all equal.
+    """
+
+    quorum: Quorum
+
+
+class Return(msgspec.Struct, frozen=True):
+    """Report Returned when the script begins an iteration.
+
+    A group gets this move after it has stepped aside. It does not rejoin until it reports Returned.
+    """
+
+
+Move = Wait | Build | Recover | Reduce | Vote | Compare | Apply | Return
+
+
+class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=True):
+    """One rank's vote, with a record of how that rank has computed the step."""
+
+    # Why the rank votes no. It is "" if the rank votes ok.
+    objection: str = ""
+    # The quorum in which the step's first unit was reduced.
+    reduced_in: QuorumId
+    # How many members have contributed samples.
+    contributors: int
+    # A digest of which samples each member has contributed, and of the quorum in which each unit
+    # was reduced. It goes into the lineage.
+    samples: bytes = b""
+    # A digest of only how much data each member has drawn. The ranks of a group may differ in
+    # `samples`. But if they differ in `shares`, the group votes no.
+    shares: bytes = b""
+    # A digest (62 bits at most) of a part of this rank's weights, or None to skip the comparison.
+    weights: int | None = None
+    # Whether this step is the last of an iteration of the script's loop, so that others may join.
+    ends_iteration: bool = True
+    # If this group is a partial member, how far this rank has got with copying the state.
+    standing: Standing = Standing.WHOLE
+    # A group that has not joined yet wants to read this rank's state.
+    is_asked: bool = False
+
+
+class VoteCast(msgspec.Struct, frozen=True):
+    """A group's vote, which the training thread issues as an allreduce with MIN."""
+
+    quorum_id: QuorumId
+    is_ok: bool
+    # The quorum that this group wants for the next step. It may be the current one.
+    proposal: QuorumId
+    weights: int | None = None
+    # How far this group has copied the state. It is None unless the quorum has partial members.
+    standing: Standing | None = None

@@ -1,0 +1,97 @@
+"""The proposals that a member has received, and which of them it votes for.
+
+A *proposal* is a next quorum that the lighthouse suggests, with joiners or without leavers. With
+its vote on a step, each member also names the quorum that it wants for the next step. If all name
+the same proposal, they adopt it. The member's state machine (replica.py) is the caller. Labels such
+as T4b name rules in docs/protocol.md.
+"""
+
+import dataclasses
+
+from everstep.core.member.partial import Standing
+from everstep.core.member.replica_events import VoteEnded
+from everstep.core.types import LocalProtocolError, Quorum, QuorumId
+
+# A joiner waits this many steps at most for an iteration of the script to begin.
+JOINER_WAIT_STEPS_MAX = 200
+
+
+@dataclasses.dataclass
+class Proposals:
+    """The proposals that are newer than the member's quorum (L3). False if there are none."""
+
+    _by_id: dict[QuorumId, Quorum] = dataclasses.field(default_factory=dict)
+    # For how many steps the member has put off a proposal with joiners, because its script was in
+    # the middle of an iteration (T4b).
+    joiners_waited_steps: int = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._by_id)
+
+    def add(self, proposal: Quorum) -> None:
+        self._by_id[proposal.id] = proposal
+
+    def clear(self) -> None:
+        self._by_id.clear()
+
+    def note_entered(self, quorum_id: QuorumId) -> None:
+        """Note that the member has entered this quorum, so that only newer proposals remain."""
+        self.joiners_waited_steps = 0
+        for older in [proposed for proposed in self._by_id if proposed <= quorum_id]:
+            del self._by_id[older]
+
+    @property
+    def have_joiners_waited_too_long(self) -> bool:
+        return self.joiners_waited_steps >= JOINER_WAIT_STEPS_MAX
+
+    def choose(
+        self, quorum: Quorum, partial: dict[int, Standing], *, ends_iteration: bool
+    ) -> QuorumId:
+        """Return the quorum to vote for: the newest proposal, or else the current quorum.
+
+        `quorum` is the current one. `partial` has the ranks of its *partial* members, which are
+        still copying the state (partial.py).
+
+        The member puts a proposal off, by voting for the current quorum, in two cases:
+
+        - The proposal keeps only partial members, so nobody would hold the state. The proposal
+          waits until one of them has become whole (P4).
+        - The proposal has joiners, and the script is in the middle of an iteration, such as between
+          the two optimizers of a GAN. A joiner's script starts at the top of its loop, so the
+          proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
+        """
+        newest = max((quorum.id, *self._by_id))
+        if newest == quorum.id:
+            return newest
+        proposal = self._by_id[newest]
+        if partial and not _keeps_a_whole_member(proposal, whole=quorum.without(partial)):
+            return quorum.id
+        if ends_iteration or self.have_joiners_waited_too_long:
+            return newest
+        if not has_joiners(proposal, quorum):
+            return newest
+        self.joiners_waited_steps += 1
+        return quorum.id
+
+    def agreed_in(self, ended: VoteEnded, quorum: Quorum) -> Quorum | None:
+        """Return the proposal that all members of `quorum` have voted for, or None (T4)."""
+        # `lowest` and `highest` are the oldest and the newest quorum id that any member voted for.
+        # They are equal if all members want the same next quorum.
+        if ended.lowest != ended.highest or ended.lowest <= quorum.id:
+            return None
+        proposal = self._by_id.get(ended.lowest)
+        if proposal is None:
+            raise LocalProtocolError(
+                f"everybody voted for proposal {ended.lowest}, which this member never had"
+            )
+        return proposal
+
+
+def has_joiners(proposal: Quorum, quorum: Quorum) -> bool:
+    """Return whether the proposal has a member that is not in `quorum`."""
+    return not all(map(quorum.is_member, proposal.member_ids))
+
+
+def _keeps_a_whole_member(proposal: Quorum, whole: Quorum) -> bool:
+    """Return whether the proposal keeps a member of `whole`, or is empty and so ends the job."""
+    return not proposal.members or any(map(proposal.is_member, whole.member_ids))

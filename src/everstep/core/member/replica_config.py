@@ -1,0 +1,31 @@
+"""The settings of a member's state machine (replica.py), which its own process gives to it."""
+
+import dataclasses
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class ReplicaConfig:
+    """The settings of a member's machine. It passes most of them on in Hello (core/messages.py)."""
+
+    replica_id: str
+    # A random name of this process.
+    nonce: str
+    # The addresses of this member's store, and of the server from which joiners fetch its state.
+    store: str = ""
+    recovery: str = ""
+    expected_replicas: int = 0
+    min_replicas: int = 1
+    init_sync: bool = True
+    start_step: int = 0
+    # Whether the lighthouse's Notice of a failure aborts the running collectives
+    # (EVERSTEP_PROACTIVE_RECOVERY). If False, the member waits until they fail by themselves.
+    aborts_on_notice: bool = True
+    # The names that the agents gave to the group's processes, by rank.
+    workers: tuple[str, ...] = ()
+    # The script's file name, and the releases of Everstep that the group's ranks run.
+    script: str = ""
+    releases: tuple[str, ...] = ()
+    # If an operator drains the job's last group, it waits this long for another to take its state.
+    drain_grace_s: float = 0.0
+    # A collective that takes longer than this counts as failed, even if no failure was reported.
+    collective_timeout_s: float = 300.0
