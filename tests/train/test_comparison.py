@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from torch import nn
 
 from everstep.engine.comparison import NOTHING, Comparison
-from everstep.engine.watched import PART_BYTES_MIN, values_in_memory
+from everstep.engine.parameter_bytes import values_in_memory
+from everstep.engine.weight_parts import PART_BYTES_MIN
 
 DTYPES = [
     torch.float32,

@@ -11,10 +11,11 @@ from types import CodeType
 import torch
 
 from everstep.compat.releases import takes_before_step
-from everstep.engine.engine import AllReduce, Engine
+from everstep.engine.engine import Engine
 from everstep.engine.journal import Reduction
 from everstep.engine.live_state import Checkpoints, LiveState
 from everstep.engine.sample_sources import Samples
+from everstep.engine.script_reductions import AllReduce
 from everstep.engine.step_result import StepResult
 from everstep.engine.turns import BY_SCRIPT
 from everstep.engine.wrapped_modules import Reducer

@@ -1,37 +1,40 @@
 """Compares the members' weights, a part in each step, and finds out why they differ.
 
-Hashing all weights in every step would be slow. So a *layout* (watched.py) divides the bytes of all
-parameters into *parts*, by default up to 100, and the steps take the parts in turn. Each member
-sends a *digest* (a hash) of the step's part with its vote.
+Hashing all weights in every step would be slow. So a *layout* (weight_parts.py) divides the bytes
+of all parameters into *parts*, by default up to 100, and the steps take the parts in turn. Each
+member sends a *digest* (a hash) of the step's part with its vote.
 
-If the digests differ, an *investigation* compares all weights, and ends in a `Verdict`. A harmless
-difference, such as one by rounding, is *levelled*: one member's weights are copied to all others.
+If the digests differ, an *investigation* compares all weights, and ends in a `Finding`
+(findings.py). A harmless difference, such as one by rounding, is *levelled*: one member's weights
+are copied to all others.
 
 copies.py uses the same class to compare the ranks of one replica group.
 """
 
-import dataclasses
-import enum
 import secrets
 from collections import Counter
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-import xxhash
 from torch import Tensor
 
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import MemberId
-from everstep.engine.rounding import differs_by_rounding
-from everstep.engine.watched import (
-    Digest,
-    WatchedParameters,
-    is_dense,
-    local_values,
-    values_in_memory,
+from everstep.engine.findings import (
+    Finding,
+    Verdict,
+    real_difference,
+    rounding_difference,
+    when_last_equal,
 )
+from everstep.engine.first_difference import differing_columns, first_difference
+from everstep.engine.optimizer_settings import settings_of, take_over_settings
+from everstep.engine.parameter_bytes import is_dense, local_values, values_in_memory
+from everstep.engine.rounding import differs_by_rounding
+from everstep.engine.watched import WatchedParameters
+from everstep.engine.weight_digest import Digest
 
 # A member sends this with its vote when it has no digest. It is larger than any digest.
 NOTHING = 1 << 62
@@ -39,61 +42,10 @@ NOTHING = 1 << 62
 WITHIN_STEPS = 100
 # `level` broadcasts the weights in pieces of this size.
 PIECE_BYTES = 32 << 20
-# The description of a parameter is cut to this length when members exchange it.
-TEXT_BYTES = 400
 _WORD_BYTES = 8
 _SETTINGS_MASK = (1 << 62) - 1
 # This stands for None when members exchange step numbers.
 _NO_STEP = -1
-
-_NO_MAJORITY = (
-    "the replica groups {} train different models: {}. If a group has just returned, the script "
-    "usually has state of its own that changes the weights, such as an average or a counter: call "
-    "manager.register() for it (`everstep help ema`). Or the optimizer steps a parameter that no "
-    "DistributedDataParallel averages: wrap every module that trains. Or each script changes "
-    "gradients or weights using its own random numbers or data: draw the same ones everywhere, "
-    "from a generator seeded with manager.current_step(). If none of these applies, test the "
-    "machines' memory and GPUs."
-)
-_SOME_DIFFER = (
-    "replica group {} has other weights than the majority: {}. If it has just returned, the script "
-    "usually has state of its own that changes the weights: call manager.register() for that "
-    "state. Otherwise the script takes a different branch in that group, or memory or a GPU flips "
-    "bits. If it happens there again, test the machine."
-)
-_ROUNDING = (
-    "the replica groups' weights differ by rounding: {}, {}. All groups will periodically take "
-    "over the weights of {}. If one group changes its weights temporarily, as for a validation, "
-    "and undoes that by arithmetic, keep a clone and copy_() it back instead. Otherwise the "
-    "groups' hardware or libraries differ in the last bits, and you need not do anything."
-)
-
-
-class Verdict(enum.Enum):
-    """What an investigation has found."""
-
-    # The weights are equal after all.
-    EQUAL = "equal"
-    # A majority has equal weights, and the others are wrong.
-    SOME_DIFFER = "some differ"
-    # Nobody can tell whose weights are right. With two members that is always so.
-    NO_MAJORITY = "no majority"
-    # The members' hardware rounds differently, so nobody is wrong.
-    ROUNDING = "rounding"
-
-
-@dataclasses.dataclass(frozen=True)
-class Finding:
-    """The result of an investigation, which is the same on every member."""
-
-    verdict: Verdict
-    # The ranks that differ from the majority, if there is one.
-    differing: tuple[int, ...] = ()
-    # A message for the user: what differs, since when, and what to do. It is empty for EQUAL, and
-    # for a ROUNDING that an earlier investigation has reported already.
-    text: str = ""
-    # Which parameter differs, and since when.
-    what: str = dataclasses.field(default="", compare=False)
 
 
 class Comparison:
@@ -149,7 +101,7 @@ class Comparison:
         return self._parameters.modules()
 
     def optimizers(self) -> list[torch.optim.Optimizer]:
-        return self._parameters.optimizers()
+        return list(self._parameters.optimizers().values())
 
     @property
     def expects_equal_weights(self) -> bool:
@@ -170,6 +122,8 @@ class Comparison:
     def optimizer_state(self, module: torch.nn.Module) -> list[Tensor]:
         """Return the tensors that the watched optimizers keep for this module's parameters."""
         return self._parameters.optimizer_state(module)
+
+    # ---- at each vote
 
     def digest(self, step: int) -> int:
         """Return a digest of this step's part of the weights, or NOTHING, which matches any digest.
@@ -210,12 +164,15 @@ class Comparison:
     def settings(self) -> int:
         """Return a digest of the optimizers' settings, such as their learning rates."""
         # The hash of numbers, unlike that of strings, is the same in every process.
-        return hash(tuple(self._parameters.settings())) & _SETTINGS_MASK
+        return hash(tuple(settings_of(self._parameters.optimizers()))) & _SETTINGS_MASK
+
+    # ---- after a vote has shown a difference
 
     def level_settings(self, group: ProcessGroupWithVotes, rank: int) -> str:
         """Copy the optimizer settings of `rank`, and describe the first setting that changed."""
-        own = torch.tensor(self._parameters.settings(), dtype=torch.float64, device="cpu")
-        return self._parameters.take_over(group.allgather(own)[rank].tolist())
+        optimizers = self._parameters.optimizers()
+        own = torch.tensor(settings_of(optimizers), dtype=torch.float64, device="cpu")
+        return take_over_settings(optimizers, group.allgather(own)[rank].tolist())
 
     def investigate(self, group: ProcessGroupWithVotes, step: int, names: Sequence[str]) -> Finding:
         """Find out why the digests differ. `names` has the members' names, in rank order.
@@ -233,18 +190,18 @@ class Comparison:
         own = [layout.digest >> 1, *(_NO_STEP if at is None else at for at in steps)]
         gathered = group.allgather(torch.tensor(own, device="cpu"))
         layout_digests, first_steps, last_compared_steps, levelled_steps = gathered.T.tolist()
-        equal_at, when = _when_last_equal(step, first_steps, last_compared_steps, levelled_steps)
+        equal_at, when = when_last_equal(step, first_steps, last_compared_steps, levelled_steps)
         if len(set(layout_digests)) > 1:
             # The members do not even have the same parameters.
             rows, what = first_difference(group, layout.texts, names)
-            return _real_difference(rows, names, f"{what}, {when}")
+            return real_difference(rows, names, f"{what}, {when}")
 
         # Compare a digest of each whole parameter. A row is a member, and a column is a parameter.
         count = len(layout.watched)
         digests = [Digest(layout.whole(index), seed=0).value() for index in range(count)]
         # The leading zero keeps the tensor from being empty.
         digest_rows = group.allgather(torch.tensor([0, *digests], device="cpu"))[:, 1:].tolist()
-        differing = _differing_columns(digest_rows)
+        differing = differing_columns(digest_rows)
         self._pending_digests.clear()
         if not differing:
             if self._levelled_at is not None:
@@ -261,12 +218,12 @@ class Comparison:
         for watched in (layout.watched[index] for index in differing):
             if not differs_by_rounding(group, watched.parameter, step - equal_at):
                 what = f"{watched.name} differs, {when}"
-                return _real_difference(list(map(tuple, digest_rows)), names, what)
+                return real_difference(list(map(tuple, digest_rows)), names, what)
         # Rounding explains every difference. The caller levels the weights next.
         name = layout.watched[differing[0]].name
-        text = _ROUNDING.format(name, when, names[0]) if self._levelled_at is None else ""
+        finding = rounding_difference(name, when, names[0], is_new=self._levelled_at is None)
         self._levelled_at = step
-        return Finding(Verdict.ROUNDING, text=text, what=f"{name} differs by rounding, {when}")
+        return finding
 
     def _last_compared_step(self, digest_step: int, parts: int) -> int | None:
         """Return the last step before `digest_step` that compared the same part of the weights.
@@ -321,6 +278,8 @@ class Comparison:
             if not is_dense(values):
                 values.detach().copy_(flat.view(values.dtype).view(values.shape))
 
+    # ---- what a joiner takes over
+
     def state_dict(self) -> dict[str, object]:
         """Return what a joiner has to know: whether the members round differently."""
         return {"levelled_at": self._levelled_at}
@@ -348,70 +307,3 @@ def are_equal(least: int, least_negated: int) -> bool:
     # The sum is the lowest digest minus the highest, so it is 0 only if all are equal. It is
     # positive if no member had a digest, since both numbers are then NOTHING.
     return least + least_negated >= 0
-
-
-def _when_last_equal(
-    step: int, first_steps: list[int], last_compared_steps: list[int], levelled_steps: list[int]
-) -> tuple[int, str]:
-    """Return the last step at which the weights were known to be equal, and a phrase for messages.
-
-    The tolerance for rounding grows with the number of steps since then. Each list has an entry for
-    each member, which is _NO_STEP if the member knows no such step.
-    """
-    # Members that round differently compare no digests, so for them only the levelling counts.
-    equal_at = max(levelled_steps) if max(levelled_steps) >= 0 else max(last_compared_steps)
-    if equal_at >= 0:
-        return equal_at, f"since a step between {equal_at} and {step}"
-    # Groups begin with equal weights, so fall back on the earliest step that was compared.
-    equal_at = min((at for at in first_steps if at >= 0), default=step)
-    return equal_at, f"at step {step}, when it was first compared"
-
-
-def _real_difference(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:
-    """Return the Finding for a difference beyond rounding. `rows` has each member's digests."""
-    common, count = Counter(rows).most_common(1)[0]
-    has_majority = 2 * count > len(rows)
-    if not has_majority:
-        return Finding(
-            Verdict.NO_MAJORITY, text=_NO_MAJORITY.format(_join_names(names), what), what=what
-        )
-    differing = tuple(rank for rank, row in enumerate(rows) if row != common)
-    return Finding(
-        Verdict.SOME_DIFFER,
-        differing,
-        _SOME_DIFFER.format(_join_names([names[rank] for rank in differing]), what),
-        what,
-    )
-
-
-def first_difference(
-    group: ProcessGroupWithVotes, own: Sequence[str], names: Sequence[str]
-) -> tuple[list[Hashable], str]:
-    """Exchange lists of texts that are known to differ among the members.
-
-    Return each member's list as a row of digests, and a sentence about the first difference.
-    """
-    length = int(group.allgather(torch.tensor([len(own)], device="cpu")).max())
-    digests = [xxhash.xxh3_64_intdigest(text.encode()) >> 1 for text in own]
-    rows = group.allgather(torch.tensor(digests + [0] * (length - len(own)), device="cpu")).tolist()
-    # The digests show the first position at which the lists differ. Only the texts at that position
-    # are exchanged, padded to one length.
-    first = _differing_columns(rows)[0]
-    text = own[first] if first < len(own) else "nothing"
-    encoded = text.encode()[:TEXT_BYTES].ljust(TEXT_BYTES)
-    gathered = group.allgather(torch.frombuffer(bytearray(encoded), dtype=torch.uint8)).tolist()
-    texts = [bytes(row).decode(errors="ignore").strip() for row in gathered]
-    other = next(rank for rank, row in enumerate(rows) if row[first] != rows[0][first])
-    what = f"{names[0]} has {texts[0]} where {names[other]} has {texts[other]}"
-    return list(map(tuple, rows)), what
-
-
-def _differing_columns(rows: Sequence[Sequence[int]]) -> list[int]:
-    columns = zip(*rows, strict=True)
-    return [index for index, column in enumerate(columns) if len(set(column)) > 1]
-
-
-def _join_names(names: Sequence[str]) -> str:
-    """Join names as in a sentence: a, b and c."""
-    *others, last = names
-    return " and ".join(filter(None, (", ".join(others), last)))

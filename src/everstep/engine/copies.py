@@ -12,9 +12,10 @@ import torch
 
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.torch_private import copy_each
-from everstep.engine.comparison import Comparison, Verdict, are_equal, extremes
+from everstep.engine.comparison import Comparison, are_equal, extremes
+from everstep.engine.findings import Verdict
 from everstep.engine.siblings import Siblings
-from everstep.engine.watched import digest_of_all, in_batches
+from everstep.engine.weight_digest import digest_of_all, in_batches
 from everstep.errors import ReplicasDiffer
 from everstep.recovery.layout import as_bytes
 

@@ -11,10 +11,10 @@ A step *begins* at the first sign of it, such as a draw from the sampler or a fo
 where state is sent to joiners, taken over, or saved. The step is *open* once the script has reduced
 gradients or a tensor of its own in it. Only a vote can end it.
 
-Joiners enter where an iteration of the script's loop begins, at an entrance (entrances.py). That
+Joiners enter where an iteration of the script's loop begins, at an *entrance* (entrances.py). That
 also holds for a group that is *left out*: it has lost its place in the quorum, and must join again.
-If that happens in the middle of an iteration, the group *sits out* the rest of the iteration: its
-script goes on, but nothing is reduced or voted on.
+For their sake step_gate.py may put a step off until the next entrance. Or it lets a group that was
+left out *sit out* the rest of an iteration: its script goes on, but nothing is reduced or voted on.
 """
 
 import contextlib
@@ -29,23 +29,21 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.torch_private import backward_pass_id
 from everstep.core.member.partial import Setback
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.core.types import MemberId, Quorum
+from everstep.core.types import Quorum
 from everstep.engine.advice import BETWEEN_STEPS, SKIPPED, Advice
 from everstep.engine.comparison import Comparison
 from everstep.engine.copies import Copies
 from everstep.engine.drain_on_sigterm import DrainOnSigterm
-from everstep.engine.entrances import Entrances
-from everstep.engine.evaluation import Evaluation
-from everstep.engine.evaluation_buffers import EvaluationBuffers
+from everstep.engine.evaluator import Evaluator
 from everstep.engine.group_presence import make_presence
 from everstep.engine.header import Contribution
 from everstep.engine.holdings import Holdings
 from everstep.engine.job_time import JobTimes
 from everstep.engine.journal import Reduction, TensorReduction
+from everstep.engine.last_checkpoint import LastCheckpoint
 from everstep.engine.live_state import Checkpoints, LiveState, Load, Save
 from everstep.engine.main_rank import MainRank, is_main_before_first_step
 from everstep.engine.own_count import OwnCount
@@ -53,9 +51,11 @@ from everstep.engine.presence import Presence
 from everstep.engine.recovering import Recovery
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.engine.sample_sources import SampleSources
+from everstep.engine.script_reductions import AllReduce, checked_reduce_op
+from everstep.engine.step_gate import StepGate
 from everstep.engine.step_result import StepResult
 from everstep.engine.stepper import Stepper
-from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
+from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS
 from everstep.engine.uneven_passes import Announcement, UnevenPasses
 from everstep.engine.wrapped_modules import WrappedModules
 from everstep.errors import ConfigError, GroupDrained
@@ -66,15 +66,7 @@ from everstep.settings.worker_environment import has_lighthouse
 
 # If the script passes none of these, this process's lighthouse and group come from the launcher.
 PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
-# A group sits out at most this many steps, in case the end of its iteration is never detected. The
-# number exceeds the longest iteration that turns.py can detect.
-SIT_OUT_STEPS_MAX = STEPS_KEPT
-# An average is reduced as a sum, and divided afterwards.
-_REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "max": ReduceOp.MAX}
-# `Engine._first_zero_grad` has this value if the script has made a step before any `zero_grad()`.
-_AFTER_A_STEP = "after a step"
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
-_SITS_OUT = "this group joins the others when its next iteration begins"
 _LET_IN_MID_ITERATION = "the others have let it in before the end of an iteration"
 _ENDS_WITHOUT_STATE = (
     "the script's training has ended before this group had all of the job's state. It ends here, "
@@ -97,20 +89,6 @@ class StepSoFar:
     # How many batches `sampler.steps()` has handed out in this step, and whether more follow.
     batches_handed_out: int = 0
     has_more_batches: bool = False
-
-
-class AllReduce:
-    """A script's own reduction that is under way."""
-
-    def __init__(self, stepper: Stepper | None, reduction: Reduction) -> None:
-        """`stepper` is None while this group sits out: then nothing is reduced."""
-        self._stepper = stepper
-        self._reduction = reduction
-
-    def wait(self) -> None:
-        """Block until the tensor holds the result, or the step aborts. `step()` tells which."""
-        if self._stepper is not None:
-            self._stepper.wait_for(self._reduction)
 
 
 class Engine:
@@ -157,20 +135,8 @@ class Engine:
         self.advice = Advice(self)
         self.own_count = OwnCount()
         self.uneven_passes = UnevenPasses(self.modules.in_order, self._announce_pass)
-        self._turns = Turns()
-        self._entrances = Entrances()
-        # Where the script first called `zero_grad()`. It is None until then, or _AFTER_A_STEP.
-        self._first_zero_grad: object = None
-        # The last vote has admitted joiners, who wait for the next step to begin.
-        self._are_joiners_waiting = False
-        # This group lost its place in the quorum in the last step, and must join again.
-        self._was_left_out = False
-        # A forward pass or `zero_grad()` would have begun the step, but that was put off until the
-        # script's next entrance (see `_begin_unless_entrance_follows`).
-        self._awaits_entrance = False
-        # A group that was left out in the middle of an iteration takes no part in the rest of it.
-        # This is how many more steps it sits out at most. The end of the iteration resets it to 0.
-        self._steps_to_sit_out = 0
+        # The gate knows where an iteration ends, and whether this group sits out.
+        self._gate = StepGate()
 
         # These say how far the job is.
         self.times = JobTimes()
@@ -179,16 +145,7 @@ class Engine:
         # The job's step as of the last vote, or of the checkpoint. `known_step` falls back on it.
         self._last_step = 0
         self._did_last_step_commit = False
-        # Together with the step, this gives each evaluation a name that all groups agree on.
-        self._evaluations_since_step = 0
-        # True while `evaluate` has put the lowest-ranked group's buffers into the modules.
-        self.is_evaluating = False
-        # The groups that ran along in the last committed step. `evaluate` sends them its result.
-        self._listeners: tuple[MemberId, ...] = ()
-        # The last committed step that this group took part in.
-        self._last_step_taken_part_in: int | None = None
-        # How often this group has stepped aside because no other group joined its `evaluate`.
-        self._evaluations_alone = 0
+        self._evaluator = Evaluator(comparison, self._main_rank, self._settle)
 
         self.live_state.register(
             "everstep", self._state_dict, self._load_state_dict, may_replace=False
@@ -217,7 +174,7 @@ class Engine:
         self.times.begin(presence.replica.stopwatch)
         recovery = Recovery(presence, self.live_state, self.comparison)
         self._stepper = Stepper(
-            presence, recovery, self.comparison, self._contribution, self._ends_iteration
+            presence, recovery, self.comparison, self._contribution, self._gate.ends_iteration
         )
         self._optimizer_hook = register_optimizer_step_pre_hook(self._before_any_optimizer_steps)
         if settings.lighthouse is not None:
@@ -226,9 +183,7 @@ class Engine:
             self._sigterm.install()
         self._open_checkpoints()
         at_early_end(self._abandon)
-        self._are_joiners_waiting = False
-        self._was_left_out = False
-        self._awaits_entrance = False
+        self._gate.manager_starts()
         if self._can_run_along:
             # If the job is running already, the first forward pass fetches the job's weights.
             recovery.catch_up.first_weights.watch_forward_passes()
@@ -270,58 +225,35 @@ class Engine:
         try:
             if presence is None:
                 return
-            if self._stepper is not None:
-                self._stepper.recovery.catch_up.close()
+            recovery = None if self._stepper is None else self._stepper.recovery
+            if recovery is not None:
+                recovery.catch_up.close()
             presence.has_finished = has_finished
+            checkpoint = LastCheckpoint(
+                self._last_step, presence, self.live_state, self._main_rank, recovery
+            )
             try:
                 if has_finished and self._stepper and self._stepper.has_returned_members:
                     # The returned groups stay until this group has left. So write the checkpoint
                     # first: if this group dies while it writes, they still hold the state.
-                    if presence.group_size == 1:
-                        self._choose_writer_again(presence)
-                    with presence.timekeeper.section("checkpoint"):
-                        self._write_last_checkpoint(presence)
+                    checkpoint.write_before_leaving()
             finally:
                 presence.__exit__(None, error, None)
             # A script that has failed writes no last checkpoint: its weights may be half updated.
             is_clean_exit = isinstance(error, SystemExit) and not error.code
             if error is None or is_clean_exit:
-                self._end_without_error(presence)
+                self._warn_if_without_step(presence)
+                checkpoint.write_after_leaving()
         finally:
             if self._sigterm is not None:
                 self._sigterm.remove()
 
-    def _end_without_error(self, presence: Presence) -> None:
+    def _warn_if_without_step(self, presence: Presence) -> None:
         if self._has_optimizer and not self.has_ever_begun:
             presence.log.warning(
                 "the script ends without a step: its loop got no batch. With drop_last=True a "
                 "dataset that is smaller than a batch yields no batch"
             )
-        self._choose_writer_again(presence)
-        self._write_last_checkpoint(presence)
-
-    def _choose_writer_again(self, presence: Presence) -> None:
-        """Let the first group that made the last step and is still there write the checkpoint.
-
-        The group that was chosen at that step may have left since. A group of several ranks must
-        leave the job first. Until then the quorum may change, and its ranks could disagree.
-        """
-        if self._is_torn:
-            return
-        is_first = self._main_rank.participating_rank(presence) == 0
-        # No new step has committed. This call only passes the choice on.
-        self.live_state.checkpoints.step_committed(self._last_step, is_due=False, is_first=is_first)
-
-    def _write_last_checkpoint(self, presence: Presence) -> None:
-        """Write the job's last checkpoint, unless it exists or is another group's to write."""
-        is_left_to_others = self._is_torn or presence.replica.others_stay
-        # With None, `end` writes nothing, and only waits for a save that is under way.
-        self.live_state.checkpoints.end(None if is_left_to_others else self.live_state.save)
-
-    @property
-    def _is_torn(self) -> bool:
-        """Whether this group holds only pieces of the job's state."""
-        return self._stepper is not None and self._stepper.recovery.is_torn
 
     def end_block(self, error: BaseException | None) -> None:
         """Call `end` when the Manager's `with` block ends.
@@ -384,7 +316,7 @@ class Engine:
         `prepare` is called before this group joins, while no other group waits for it.
         """
         self._preparations.append(prepare)
-        return self._turns.add(name)
+        return self._gate.turns.add(name)
 
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
         if self.live_state.has_checkpointer:
@@ -415,14 +347,15 @@ class Engine:
     def start_step(self) -> None:
         """Note that the script is at an entrance (entrances.py), and call `be_in_step`."""
         if not self.has_open_step:
-            self._entrances.note_entrance()
+            self._gate.entrances.note_entrance()
         self.save_after_epoch()
         self.be_in_step()
 
     def current_step_as_entrance(self) -> int:
         """Return `current_step()`. If this call is the loop's condition, joiners enter here."""
-        if self._presence is not None and not self.has_open_step and self._entrances.is_condition():
-            self._entrances.note_entrance()
+        may_be_entrance = self._presence is not None and not self.has_open_step
+        if may_be_entrance and self._gate.entrances.is_condition():
+            self._gate.entrances.note_entrance()
             # Only a transfer needs the step to begin right here. Otherwise it may begin later.
             if self._is_transfer_due:
                 self.be_in_step()
@@ -431,8 +364,8 @@ class Engine:
     def begin_step_for_forward(self) -> None:
         """Begin the step, because a forward pass with gradients is about to run."""
         self._begin_unless_entrance_follows()
-        if not self._awaits_entrance:
-            self._entrances.note_forward()
+        if not self._gate.awaits_entrance:
+            self._gate.entrances.note_forward()
             self.step_so_far.has_forward = True
 
     def _begin_unless_entrance_follows(self) -> None:
@@ -441,30 +374,32 @@ class Engine:
         Before that entrance the model may hold temporary weights, which a joiner must not get. A
         script may swap in an average of the weights to draw a picture, for example.
         """
-        self._awaits_entrance = self._entrances.is_entrance_ahead and self._is_transfer_due
-        if not self._awaits_entrance:
+        if self._gate.entrances.is_entrance_ahead and self._is_transfer_due:
+            self._gate.await_entrance()
+        else:
             self.be_in_step()
 
     @property
     def _is_transfer_due(self) -> bool:
         """Whether the next step begins with a transfer of state, from or to this group."""
-        if self._are_joiners_waiting or self._was_left_out:
+        if self._gate.does_transfer_follow_vote:
             return True
-        # This group may also have been left out since the last vote. Only a group of one rank may
-        # act on that (`_is_left_out_within_iteration` says why).
-        return self.has_ever_begun and self.presence.group_size == 1 and self.stepper.is_left_out
+        return self.has_ever_begun and self._finds_itself_left_out
+
+    @property
+    def _finds_itself_left_out(self) -> bool:
+        """Whether this group has lost its place, even if no vote has said so yet.
+
+        In a group of several ranks this is always False. The ranks would notice the eviction at
+        different times, so they all learn of it from `decide` instead.
+        """
+        return self.presence.group_size == 1 and self.stepper.is_left_out
 
     def _handle_missing_entrance(self) -> None:
-        """Stop waiting for the expected entrance, since the script reduces or votes without it."""
-        if not self._awaits_entrance:
-            return
-        self._awaits_entrance = False
-        if self._are_joiners_waiting and not self._was_left_out:
-            # This group only sends the state, and the step cannot be put off any longer.
+        """Begin or sit out a step that was put off, since the script reduces or votes in it."""
+        must_begin = self._gate.give_up_entrance()
+        if must_begin:
             self.be_in_step()
-        elif not self._steps_to_sit_out:
-            # This group must not take the state over in the middle of a pass. It sits the step out.
-            self._steps_to_sit_out = 1
 
     def be_in_step(self) -> None:
         """Begin a step. If necessary, first join, fetch the state, and enter the quorum.
@@ -472,56 +407,31 @@ class Engine:
         If a step has already begun, this only loads the parts that still wait for the job's state.
         While this group sits out, it begins no step.
         """
-        self._awaits_entrance = False
+        self._gate.stop_awaiting_entrance()
         if not self.has_ever_begun:
             self.stepper.runs_along = self._can_run_along
             for prepare in self._preparations:
                 prepare()
-        elif self._is_left_out_within_iteration() and not self._steps_to_sit_out:
-            self._steps_to_sit_out = SIT_OUT_STEPS_MAX
-        if self._steps_to_sit_out:
+        elif self._finds_itself_left_out:
+            self._gate.left_out_between_votes()
+        if self._gate.sits_out:
             return
-        self._are_joiners_waiting = False
-        self._was_left_out = False
-        self._entrances.step_begins()
+        self._gate.step_begins()
         if self.stepper.begin():
             self._main_rank.step_begun(self.presence, self.stepper.current_beginning())
             # A group that was let in during the others' iteration leaves again, and enters at
             # another step. If it stayed, its script would remain one backward pass behind theirs.
-            if self._entrances.declines_entry() and self.runs_along_now:
+            if self._gate.entrances.declines_entry() and self.runs_along_now:
                 self.stepper.along.step_aside(_LET_IN_MID_ITERATION, Setback.LATE)
         self.live_state.load_late()
 
-    def _is_left_out_within_iteration(self) -> bool:
-        """Return whether this group has lost its place in the middle of an iteration.
-
-        In a group of several ranks this is always False. The ranks would notice the eviction at
-        different times, so they all learn of it from `decide` instead.
-        """
-        has_one_rank = self.presence.group_size == 1
-        return self.stepper.is_left_out and has_one_rank and not self._ends_iteration()
-
-    def _ends_iteration(self) -> bool:
-        """Return whether the next step begins an iteration of the script's loop.
-
-        The entrances decide that if they can, and otherwise the order of the optimizers' turns.
-        """
-        by_entrances = self._entrances.ends_iteration()
-        return self._turns.ends_iteration() if by_entrances is None else by_entrances
-
     def zero_gradients(self, place: tuple[CodeType, int]) -> None:
-        """Begin a step if this `zero_grad()` is called from the same line as the script's first.
-
-        `place` is the caller's line. If the script's first `zero_grad()` comes before its first
-        step, that line is at the top of the loop. Any other `zero_grad()` may be in the middle of
-        an iteration. Suppose that a script calls `step()`, then `zero_grad()`, and then updates an
-        average of the weights. If the next step began at that `zero_grad()`, a joiner would get the
-        average without the update. So that step begins later, with its forward pass at the latest.
-        """
-        # If a step came first, `_first_zero_grad` stays _AFTER_A_STEP, which equals no `place`.
-        self._first_zero_grad = self._first_zero_grad or place
-        if self._first_zero_grad == place:
+        """Begin a step if `place`, the line that calls `zero_grad()`, is at the top of the loop."""
+        is_top_of_loop = self._gate.note_zero_grad(place)
+        if is_top_of_loop:
             self._begin_unless_entrance_follows()
+
+    # ---- a loop goes on, or ends
 
     def begin_step_below(self, count: int) -> int:
         """Return the job's step, and begin the next one unless the job has made `count` steps.
@@ -574,12 +484,12 @@ class Engine:
         """Add gradients to the step. `complete_reductions` waits for them."""
         self._handle_missing_entrance()
         self.step_so_far.has_gradients = True
-        if not self._steps_to_sit_out:
+        if not self._gate.sits_out:
             self.stepper.append(reduction)
 
     def complete_reductions(self) -> None:
         """Block until every reduction so far has its result, or the step is aborted."""
-        if not self._steps_to_sit_out:
+        if not self._gate.sits_out:
             self.stepper.complete()
 
     def reduce_optional(self, reduction: Reduction) -> None:
@@ -588,13 +498,13 @@ class Engine:
         The broadcast of buffers before a forward pass is one. It is skipped while this group sits
         out or waits for an entrance, and once optional reductions have been turned off.
         """
-        if not self._steps_to_sit_out and not self._awaits_entrance and self.stepper.makes_optional:
+        if not self._gate.holds_step_back and self.stepper.makes_optional:
             self.stepper.reduce_optional(reduction)
 
     def _announce_pass(self, numbers: torch.Tensor, *, waits: bool) -> None:
         """Tell the other members of a backward pass (uneven_passes.py)."""
         self._handle_missing_entrance()
-        if self._steps_to_sit_out:
+        if self._gate.sits_out:
             return
         announcement = Announcement(numbers, lambda: self.presence.group)
         self.stepper.append(announcement)
@@ -613,30 +523,24 @@ class Engine:
 
         With `copies`, the ranks of this group combine their tensors first.
         """
-        if op not in _REDUCE_OPS:
-            raise ConfigError(f"op={op!r} is no reduction; use one of {', '.join(_REDUCE_OPS)}")
+        reduce_op = checked_reduce_op(tensor, op)
         is_average = op == "avg"
-        if is_average and not (tensor.is_floating_point() or tensor.is_complex()):
-            raise ConfigError(
-                f"the average of a {tensor.dtype} tensor cannot be stored as {tensor.dtype}; "
-                "reduce a floating-point tensor, or use op='sum'"
-            )
         group_result = None
         if copies is not None:
             # Begin the step before the collective within the group. Another rank may be waiting
             # for this one to enter a new quorum. If this rank went into the collective first, each
             # would wait for the other.
             self.be_in_step()
-            group_result = copies.reduce(tensor, _REDUCE_OPS[op])
+            group_result = copies.reduce(tensor, reduce_op)
             if is_average:
                 group_result /= copies.siblings.size
-        return self.issue(TensorReduction(tensor, _REDUCE_OPS[op], is_average, group_result))
+        return self.issue(TensorReduction(tensor, reduce_op, is_average, group_result))
 
     def issue(self, reduction: Reduction) -> AllReduce:
         """Start one of the script's own reductions, and return a handle to wait for it."""
         self._handle_missing_entrance()
         self.step_so_far.has_script_reduction = True
-        if self._steps_to_sit_out:
+        if self._gate.sits_out:
             return AllReduce(None, reduction)
         self.stepper.append(reduction, is_scripts_own=True)
         self.stepper.end_unit(is_awaited=False)
@@ -657,11 +561,13 @@ class Engine:
         `turn` names the optimizer whose step it is, as `add_optimizer` has returned it.
         """
         self._prepare_vote(turn)
-        decision = self._sit_out() if self._steps_to_sit_out else self._vote(objection)
-        if self._steps_to_sit_out and self._ends_iteration():
-            self._steps_to_sit_out = 0
-        self._are_joiners_waiting = decision.lets_in
-        self._was_left_out = decision.is_left_out
+        if self._gate.sits_out:
+            decision = self._gate.sit_step_out(self.known_step())
+        else:
+            decision = self.stepper.decide(lambda: objection or self._find_objection())
+            if decision.is_left_out:
+                self._gate.left_out_in_vote()
+        self._gate.step_decided(decision)
         self._last_step = decision.step
         self._did_last_step_commit = decision.committed
         if decision.committed:
@@ -692,7 +598,7 @@ class Engine:
         has_reduced = so_far.has_script_reduction or so_far.has_gradients
         # While this group sits out, its reductions are dropped, so no step is ever open. `decide`
         # must still see each step, in order to find the end of the iteration.
-        has_sat_one_out = self._steps_to_sit_out > 0 and has_reduced
+        has_sat_one_out = self._gate.sits_out and has_reduced
         if not self.has_open_step and not has_sat_one_out:
             return
         if so_far.has_gradients:
@@ -706,10 +612,8 @@ class Engine:
         # After a transfer, the received state is kept for parts that the script registers late.
         # Drop that state now, and raise if a part is still not registered. A group that runs along
         # or sits out gets no error, since it may register the part later.
-        self.live_state.drop_recovered(runs_along=self._steps_to_sit_out > 0 or self.runs_along_now)
-        self._entrances.step_made()
-        self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
-        self._turns.take(turn)
+        self.live_state.drop_recovered(runs_along=self._gate.sits_out or self.runs_along_now)
+        self._gate.step_made(turn)
         # Warn of a loop like `for step in range(1000)`, if this process began after step 0.
         self.own_count.check_loop(self.known_step(), self.presence)
         # If other groups make more backward passes in this step, take part in their reductions.
@@ -717,20 +621,6 @@ class Engine:
         self.modules.average_gradients()
         self.modules.flush()
         self.samples.before_vote()
-
-    def _sit_out(self) -> StepResult:
-        self._steps_to_sit_out -= 1
-        return StepResult(
-            committed=False, step=self.known_step(), participants=0, why=_SITS_OUT, is_left_out=True
-        )
-
-    def _vote(self, objection: str) -> StepResult:
-        decision = self.stepper.decide(lambda: objection or self._find_objection())
-        if decision.is_left_out:
-            # Sit out the rest of the iteration. If this step was the iteration's last, `decide`
-            # sets the count back to 0 at once.
-            self._steps_to_sit_out = SIT_OUT_STEPS_MAX
-        return decision
 
     def _find_objection(self) -> str:
         error = self.step_so_far.error
@@ -742,7 +632,7 @@ class Engine:
         presence = self.presence
         checkpoints = self.live_state.checkpoints
         self.batches_committed += decision.participants
-        self._evaluations_since_step = 0
+        self._evaluator.step_committed(decision)
         # `save_after_epoch` normally resets this. But after its epochs a script may train on
         # without a sampler, and then that call may never come.
         self.stepper.postpones_checkpoint = False
@@ -752,8 +642,6 @@ class Engine:
             # (stepper.py). The ranks of a larger group could notice the mismatch at different
             # times, so they turn optional reductions off in advance.
             self.stepper.makes_optional = False
-        self._listeners = decision.listeners
-        self._last_step_taken_part_in = decision.step
         is_first = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
         all_groups = max(decision.participants, self.announced_groups)
@@ -772,7 +660,7 @@ class Engine:
         """
         if self.runs_along_now:
             self.stepper.along.step_aside(text)
-        elif not self._steps_to_sit_out and not self._awaits_entrance:
+        elif not self._gate.holds_step_back:
             raise ConfigError(text)
 
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
@@ -824,29 +712,16 @@ class Engine:
 
         With `runs_modules`, all groups use the lowest-ranked group's module buffers in the call.
         """
-        self._evaluations_since_step += 1
-        name = f"{self.current_step()}.{self._evaluations_since_step}"
-        copies = self.holdings.copies_of_all()
-        siblings = None if copies is None else copies.siblings
-        # The others do not expect a group that has missed the last step and has joined again. Such
-        # a group passes no members and no listeners, and so evaluates all batches alone.
-        is_expected = self._last_step_taken_part_in == self.known_step()
-        members = self._main_rank.last_members if is_expected else ()
-        listeners = self._listeners if is_expected else ()
-        evaluation = Evaluation(
-            self.presence, members, name, self._settle, siblings, listeners, self._evaluations_alone
+        total, is_first_survivor = self._evaluator.run(
+            self._evaluator.next_name(self.current_step),
+            batches,
+            measure,
+            copies=self.holdings.copies_of_all(),
+            known_step=self.known_step(),
+            presence=self.presence,
+            runs_modules=runs_modules,
         )
-        buffers = EvaluationBuffers(self.comparison.modules() if runs_modules else {})
-        with buffers.restored_afterwards():
-            if copies is not None:
-                buffers.copy_from_rank_0(copies)
-            self.is_evaluating = runs_modules
-            try:
-                total = evaluation.run(batches, measure, buffers)
-            finally:
-                self.is_evaluating = False
-        self._evaluations_alone = evaluation.times_stepped_aside
-        self._main_rank.evaluation_ended(self.presence, evaluation.is_first_survivor())
+        self._main_rank.evaluation_ended(self.presence, is_first_survivor)
         return total
 
     def run_in_first_group(self, compute: Callable[[], Any]) -> torch.Tensor:
@@ -858,7 +733,7 @@ class Engine:
         return self.evaluate([None], lambda _: compute(), runs_modules=False)
 
     def _settle(self) -> None:
-        if not self._steps_to_sit_out:
+        if not self._gate.sits_out:
             self.stepper.settle()
 
     # ---- what the script spends its time on, for the status and for hang detection
@@ -882,7 +757,7 @@ class Engine:
         if self._presence is not None:
             self._presence.timekeeper.note_evaluation()
 
-    # ---- questions
+    # ---- questions about this process's progress
 
     @property
     def presence(self) -> Presence:
@@ -930,6 +805,13 @@ class Engine:
     def has_begun_batch(self) -> bool:
         """Whether a module was trained, or something was reduced, since the last vote."""
         return self.has_open_step or self.modules.are_used
+
+    @property
+    def is_evaluating(self) -> bool:
+        """Whether `evaluate` has put the lowest-ranked group's buffers into the modules."""
+        return self._evaluator.has_replaced_buffers
+
+    # ---- questions about the job, and this group's place in it
 
     def current_step(self) -> int:
         """Return the job's step. If the script has an optimizer, join the job to learn it."""
@@ -1026,8 +908,8 @@ class Engine:
             "batches_committed": self.batches_committed,
             "comparison": self.comparison.state_dict(),
             "since_checkpoint_s": self.live_state.checkpoints.since_due_s,
-            "turns": self._turns.state_dict(),
-            "entrances": self._entrances.state_dict(),
+            "turns": self._gate.turns.state_dict(),
+            "entrances": self._gate.entrances.state_dict(),
             "time": self.times.state_dict(),
             "announces_passes": self.uneven_passes.are_announced,
             "first_members": self.uneven_passes.first_members,
@@ -1037,7 +919,7 @@ class Engine:
     def _load_state_dict(self, state: dict[str, Any]) -> None:
         self.comparison.load_state_dict(state["comparison"])
         self.holdings.state_replaced()
-        self._turns.load_state_dict(state["turns"])
+        self._gate.turns.load_state_dict(state["turns"])
         if self.live_state.is_from_checkpoint:
             # `first_members` describes a history's first step, and a checkpoint begins a new
             # history. The checkpoint's `makes_optional` is ignored too: it is False if the script
@@ -1045,7 +927,7 @@ class Engine:
             self.uneven_passes.first_members = []
         else:
             self.uneven_passes.first_members = state.get("first_members", [])
-            self._entrances.load_state_dict(state.get("entrances", {}))
+            self._gate.entrances.load_state_dict(state.get("entrances", {}))
             if self._stepper is not None:
                 self._stepper.makes_optional = state.get("makes_optional", True)
         self.uneven_passes.are_announced = state.get("announces_passes", False)

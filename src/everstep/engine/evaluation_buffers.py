@@ -2,7 +2,7 @@
 
 Buffers such as BatchNorm's statistics may differ among the groups, and a batch's result would then
 depend on which group gets it. Most buffers are equal, though. So the first group exchanges digests
-with every other group, and then sends only the buffers that differ (evaluation.py).
+with every other group, and then sends only the buffers that differ (evaluation_handover.py).
 """
 
 import contextlib

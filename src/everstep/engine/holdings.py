@@ -34,7 +34,7 @@ from everstep.engine.inner_parallelism import has_parameters_of_each_rank, spans
 from everstep.engine.module_buffers import buffers_of
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.engine.siblings import Siblings
-from everstep.engine.watched import digest_of_all
+from everstep.engine.weight_digest import digest_of_all
 from everstep.errors import ConfigError
 from everstep.monitor import agent_notes
 from everstep.settings.worker_environment import Grouping, grouping

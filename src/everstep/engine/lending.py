@@ -23,8 +23,8 @@ from everstep.core.member.partial import Standing
 from everstep.core.types import QuorumId
 from everstep.engine.comparison import Comparison
 from everstep.engine.live_state import LiveState
+from everstep.engine.parameter_bytes import local_values
 from everstep.engine.presence import Presence
-from everstep.engine.watched import local_values
 from everstep.recovery import HttpTransport, Snapshot
 from everstep.recovery.pieces import LiveSnapshot, Role, Roles
 

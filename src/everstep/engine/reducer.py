@@ -6,9 +6,11 @@
 
 As in torch's DDP, a *bucket* is a set of parameters whose gradients are reduced together
 (buckets.py). train/ddp.py makes one Reducer for each module that a script wraps.
+
+trained_parameters.py keeps the buckets and the parameters' hooks, and backward_pass.py detects the
+end of a pass. The module's own hook, `BeforeForward`, is at the end of this file.
 """
 
-import operator
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -18,14 +20,13 @@ from torch.utils.hooks import RemovableHandle
 
 from everstep.collectives.torch_private import (
     backward_pass_id,
-    enclosing_backward_node,
     flat_parameters,
     is_within_transform,
-    queue_backward_callback,
     untraced,
 )
 from everstep.core.types import Quorum
-from everstep.engine.buckets import Bucket, GradientReduction, make_buckets
+from everstep.engine.backward_pass import BackwardPass, PassEnds
+from everstep.engine.buckets import Bucket, GradientReduction
 from everstep.engine.copied_gradients import CopiedGradients
 from everstep.engine.copies import Copies
 from everstep.engine.engine import Engine
@@ -40,36 +41,17 @@ from everstep.engine.module_buffers import Broadcast, ModuleBuffers, buffers_of,
 from everstep.engine.same_batches import SameBatches
 from everstep.engine.shared_buffers import SharedBuffers
 from everstep.engine.stand_ins import StandIns
+from everstep.engine.trained_parameters import TrainedParameters
 from everstep.errors import ConfigError
 from everstep.recovery.sharded import is_sharded
 
 # A warning is logged when one step has had this many backward passes.
 WARN_AFTER_PASSES = 100
 
-_requires_grad = operator.attrgetter("requires_grad")
-
 # The newest reducer of each module.
 _reducers: "weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[Reducer]]" = (
     weakref.WeakKeyDictionary()
 )
-
-
-class _BackwardPass:
-    """A backward pass that is under way."""
-
-    def __init__(self, buckets: list[Bucket]) -> None:
-        self.buckets = buckets
-        # The ids of the parameters whose gradients are ready.
-        self.arrived: set[int] = set()
-        # How many of the buckets are being reduced. They are always launched in their order.
-        self.launched = 0
-        # The streams on which the gradients were computed. FSDP2 has some of its own.
-        self.streams: set[torch.cuda.Stream] = set()
-
-    @property
-    def has_complete_bucket(self) -> bool:
-        """Whether all gradients of the next bucket are ready."""
-        return self.launched < len(self.buckets) and self.buckets[self.launched].ids <= self.arrived
 
 
 class Reducer:
@@ -93,10 +75,9 @@ class Reducer:
         self._stand_ins = StandIns(module)
         # In the first steps, this warns if all groups seem to train on the same batches.
         self._same_batches = SameBatches(engine.advice.same_batches)
-        # A cache of buckets. The key is the `requires_grad` flags of all parameters.
-        self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
-        self._hooked_ids: set[int] = set()
-        self._hooks: list[RemovableHandle] = []
+        self._trained = TrainedParameters(self._parameters, self._weak_gradient_hook())
+        # `_install_hooks` sets this.
+        self._forward_hook: RemovableHandle | None = None
 
         # It is False within `no_sync()`.
         self.is_syncing = True
@@ -124,9 +105,8 @@ class Reducer:
         # backward passes were reduced, and the backward pass that is under way.
         self.is_used = False
         self.passes = 0
-        self._pass: _BackwardPass | None = None
-        # The ids of the backward passes that will call `_pass_ended`.
-        self._passes_with_callback: set[int] = set()
+        self._pass: BackwardPass | None = None
+        self._pass_ends = PassEnds()
 
         # To *overlap* is to reduce buckets while the backward pass still runs. That is safe only if
         # a gradient is final when its hook runs. It is not final if torch's DDP or FSDP1 changes it
@@ -148,40 +128,24 @@ class Reducer:
         _reducers[module] = weakref.ref(self)
 
         # This call hooks the parameters that are trained.
-        self._buckets()
+        self._trained.buckets()
         # With FSDP1, autograd may give a gradient to the flat parameters alone.
         for flat in flat_parameters(module):
-            self._hook_parameter(flat)
+            self._trained.hook(flat)
         # Our hook must run before FSDP2's hook gathers the weights: ours loads a joiner's weights.
         hook = BeforeForward(weakref.ref(self._engine), self.before_forward, module)
         if len(self.buffers.all):
             hook.prepare_buffers = self._before_module_is_called
-        self._hooks.append(module.register_forward_pre_hook(hook, prepend=True))
+        self._forward_hook = module.register_forward_pre_hook(hook, prepend=True)
 
     def remove_hooks(self) -> None:
         """Remove all hooks, since another wrapper replaces this one."""
-        for hook in self._hooks:
-            hook.remove()
+        self._trained.remove_hooks()
+        if self._forward_hook is not None:
+            self._forward_hook.remove()
 
-    def _buckets(self) -> list[Bucket]:
-        """Return the buckets of the parameters that are trained now, and hook these parameters.
-
-        Scripts freeze and unfreeze parameters, and GANs do so in every step. All members must
-        freeze the same ones.
-        """
-        is_trained = tuple(map(_requires_grad, self._parameters))
-        if is_trained not in self._buckets_for:
-            trained = [parameter for parameter in self._parameters if parameter.requires_grad]
-            for parameter in trained:
-                self._hook_parameter(parameter)
-            # The buckets get the flags, so that members can check that they froze the same layers.
-            self._buckets_for[is_trained] = make_buckets(trained, is_trained)
-        return self._buckets_for[is_trained]
-
-    def _hook_parameter(self, parameter: torch.Tensor) -> None:
-        if id(parameter) in self._hooked_ids:
-            return
-        self._hooked_ids.add(id(parameter))
+    def _weak_gradient_hook(self) -> Callable[[torch.Tensor], None]:
+        """Return a function that calls `_on_gradient_ready`, without keeping this reducer alive."""
         # A strong reference would make a cycle: reducer, parameter, hook, reducer. Python's garbage
         # collector does not see through a tensor's hooks, so the module would never be freed.
         reducer = weakref.ref(self)
@@ -191,8 +155,9 @@ class Reducer:
             if alive is not None:
                 alive._on_gradient_ready(tensor)
 
-        hook = parameter.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-untyped-call]
-        self._hooks.append(hook)
+        return on_gradient
+
+    # ---- before the forward pass
 
     def before_forward(self) -> None:
         """Begin the step. A joiner must take over the state now, before anything is computed."""
@@ -208,7 +173,7 @@ class Reducer:
             self._are_weights_shared = True
             self._share_initial_values()
         # Hook any parameters that the script has unfrozen since the last pass.
-        self._buckets()
+        self._trained.buckets()
         self._forget_failed_backward_pass()
         if self._module.training:
             self._engine.note_forward()
@@ -315,19 +280,14 @@ class Reducer:
 
         A joiner takes this over, since its own script may have frozen other layers so far.
         """
-        flags = "".join("1" if parameter.requires_grad else "0" for parameter in self._parameters)
-        return {"which": flags, "is_shared": self._are_weights_shared}
+        return {"which": self._trained.flags(), "is_shared": self._are_weights_shared}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        own_flags = str(self.state_dict()["which"])
-        loaded_flags = state["which"]
+        flags = state["which"]
         self._are_weights_shared = state["is_shared"]
-        if own_flags == loaded_flags:
-            return
-        for parameter, is_trained in zip(self._parameters, loaded_flags, strict=True):
-            parameter.requires_grad_(is_trained == "1")
-        count = sum(own != loaded for own, loaded in zip(own_flags, loaded_flags, strict=True))
-        self._engine.advice.overruled(f"{count} parameters are frozen in only one of them")
+        changed = self._trained.take_over(flags)
+        if changed:
+            self._engine.advice.overruled(f"{changed} parameters are frozen in only one of them")
 
     # ---- what the engine calls
 
@@ -376,13 +336,13 @@ class Reducer:
         """
         if not self._reduces_gradients:
             return
-        # `_queue_end_callback` makes the same check. Making it here saves a call for each gradient.
-        if backward_pass_id() not in self._passes_with_callback:
-            self._queue_end_callback()
+        # `watch` makes the same check. Making it here saves a call for each gradient.
+        if backward_pass_id() not in self._pass_ends.watched_ids:
+            self._pass_ends.watch(self._on_backward_end)
         if self._is_sharded:
             redistribute_gradient(parameter)
         if self._pass is None:
-            self._pass = _BackwardPass(self._buckets())
+            self._pass = BackwardPass(self._trained.buckets())
         backward = self._pass
         if id(parameter) in backward.arrived:
             # Autograd has added to this gradient a second time. A bucket that is launched may hold
@@ -400,33 +360,8 @@ class Reducer:
         while self._overlaps and backward.has_complete_bucket:
             self._reduce_next(backward)
 
-    def _queue_end_callback(self) -> None:
-        """Have the backward pass that is running call `_pass_ended` at its end."""
-        pass_id = backward_pass_id()
-        if pass_id not in self._passes_with_callback:
-            self._passes_with_callback.add(pass_id)
-            queue_backward_callback(self._pass_ended)
-
-    def _pass_ended(self) -> None:
-        """Handle the end of a backward pass, or defer that to the pass which encloses it.
-
-        Reentrant activation checkpointing nests passes, and only the outermost one's end counts.
-        """
-        enclosing_node = enclosing_backward_node()
-        if enclosing_node is None:
-            # torch's DDP and FSDP have end-of-pass callbacks too. One queued now runs after theirs.
-            queue_backward_callback(self._outermost_pass_ended)
-            return
-
-        # The enclosing node's hook runs within the outer pass, and so can queue a callback there.
-        def after(*_: object) -> None:
-            handle.remove()
-            self._queue_end_callback()
-
-        handle = enclosing_node.register_hook(after)
-
-    def _outermost_pass_ended(self) -> None:
-        self._passes_with_callback.clear()
+    def _on_backward_end(self) -> None:
+        """Reduce the remaining buckets, so that `backward()` returns with the averages."""
         # Under `steps()` only the last batch's pass is reduced, so `passes` must still be 0 here.
         if self.passes and self._engine.step_so_far.batches_handed_out:
             raise ConfigError(
@@ -456,7 +391,7 @@ class Reducer:
         """Issue the buckets that are not launched yet, which ends the pass."""
         # `before_forward` has not run if the script has called only a part of the module.
         self._find_copies()
-        backward = self._pass or _BackwardPass(self._buckets())
+        backward = self._pass or BackwardPass(self._trained.buckets())
         self._pass = None
         while backward.launched < len(backward.buckets):
             self._reduce_next(backward)
@@ -464,7 +399,7 @@ class Reducer:
         if self.passes == WARN_AFTER_PASSES:
             self._engine.advice.undecided(self.passes)
 
-    def _reduce_next(self, backward: _BackwardPass) -> None:
+    def _reduce_next(self, backward: BackwardPass) -> None:
         for stream in backward.streams:
             torch.cuda.current_stream(stream.device).wait_stream(stream)
         if backward.launched == 0:
@@ -495,6 +430,8 @@ class BeforeForward:
     The hook also reports passes in eval mode to the engine. torch copies hooks along with their
     module, but a copy must not begin steps. So in a deep copy, such as an average of the weights,
     the hook only reports passes in eval mode. In an unpickled module it does nothing.
+
+    A pickled module names this class by its file, so the class must stay importable from here.
     """
 
     def __init__(

@@ -19,7 +19,7 @@ from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.partial import Setback, Standing
 from everstep.core.member.replica_events import StepAside
 from everstep.core.types import Quorum
-from everstep.engine.comparison import TEXT_BYTES
+from everstep.engine.first_difference import TEXT_BYTES
 from everstep.engine.own_count import script_line
 from everstep.engine.presence import Presence
 from everstep.engine.recovering import Recovery

@@ -12,7 +12,8 @@ from collections.abc import Callable
 
 from everstep.core.member.replica_events import Compared, Difference
 from everstep.core.types import MemberId, Quorum
-from everstep.engine.comparison import Comparison, Verdict, are_equal, extremes
+from everstep.engine.comparison import Comparison, are_equal, extremes
+from everstep.engine.findings import Verdict
 from everstep.engine.presence import Presence
 from everstep.engine.running_along import RunningAlong
 

@@ -16,7 +16,7 @@ import torch
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
 
 from everstep.engine.engine import PLACE_ARGUMENTS
-from everstep.engine.evaluation import loader_like
+from everstep.engine.loader_batches import loader_like
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.errors import ConfigError
 from everstep.train import formats

@@ -20,9 +20,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from everstep.compat.former_methods import FormerMethods
 from everstep.engine.comparison import WITHIN_STEPS, Comparison
-from everstep.engine.engine import AllReduce as AllReduce
 from everstep.engine.engine import Engine
 from everstep.engine.live_state import Stateful
+from everstep.engine.script_reductions import AllReduce as AllReduce
 from everstep.engine.step_result import StepResult as StepResult
 from everstep.errors import ConfigError
 from everstep.recovery import RecoveryTransport

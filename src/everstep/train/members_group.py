@@ -22,7 +22,8 @@ from everstep.collectives.torch_private import make_default_group, name_of_reduc
 from everstep.errors import ConfigError
 
 if TYPE_CHECKING:
-    from everstep.engine.engine import AllReduce, Engine
+    from everstep.engine.engine import Engine
+    from everstep.engine.script_reductions import AllReduce
 
 # Gathers and broadcasts are all-reduces, too. Each member makes a table of zero bytes, with one
 # *row* for each sender, and fills only its own row. The sum of these tables has all rows.

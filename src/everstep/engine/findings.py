@@ -1,0 +1,106 @@
+"""Says what a difference between the members' weights means, and what the user is told of it.
+
+When the digests at a vote differ, the members compare all their weights (`Comparison.investigate`
+in comparison.py). That *investigation* ends in a `Finding`. The functions here only compute from
+what the members have exchanged, so every member arrives at the same verdict.
+"""
+
+import dataclasses
+import enum
+from collections import Counter
+from collections.abc import Hashable, Sequence
+
+_NO_MAJORITY = (
+    "the replica groups {} train different models: {}. If a group has just returned, the script "
+    "usually has state of its own that changes the weights, such as an average or a counter: call "
+    "manager.register() for it (`everstep help ema`). Or the optimizer steps a parameter that no "
+    "DistributedDataParallel averages: wrap every module that trains. Or each script changes "
+    "gradients or weights using its own random numbers or data: draw the same ones everywhere, "
+    "from a generator seeded with manager.current_step(). If none of these applies, test the "
+    "machines' memory and GPUs."
+)
+_SOME_DIFFER = (
+    "replica group {} has other weights than the majority: {}. If it has just returned, the script "
+    "usually has state of its own that changes the weights: call manager.register() for that "
+    "state. Otherwise the script takes a different branch in that group, or memory or a GPU flips "
+    "bits. If it happens there again, test the machine."
+)
+_ROUNDING = (
+    "the replica groups' weights differ by rounding: {}, {}. All groups will periodically take "
+    "over the weights of {}. If one group changes its weights temporarily, as for a validation, "
+    "and undoes that by arithmetic, keep a clone and copy_() it back instead. Otherwise the "
+    "groups' hardware or libraries differ in the last bits, and you need not do anything."
+)
+
+
+class Verdict(enum.Enum):
+    """What an investigation has found."""
+
+    # The weights are equal after all.
+    EQUAL = "equal"
+    # A majority has equal weights, and the others are wrong.
+    SOME_DIFFER = "some differ"
+    # Nobody can tell whose weights are right. With two members that is always so.
+    NO_MAJORITY = "no majority"
+    # The members' hardware rounds differently, so nobody is wrong.
+    ROUNDING = "rounding"
+
+
+@dataclasses.dataclass(frozen=True)
+class Finding:
+    """The result of an investigation, which is the same on every member."""
+
+    verdict: Verdict
+    # The ranks that differ from the majority, if there is one.
+    differing: tuple[int, ...] = ()
+    # A message for the user: what differs, since when, and what to do. It is empty for EQUAL, and
+    # for a ROUNDING that an earlier investigation has reported already.
+    text: str = ""
+    # Which parameter differs, and since when.
+    what: str = dataclasses.field(default="", compare=False)
+
+
+def real_difference(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:
+    """Return the Finding for a difference beyond rounding. `rows` has each member's digests."""
+    common, count = Counter(rows).most_common(1)[0]
+    has_majority = 2 * count > len(rows)
+    if not has_majority:
+        return Finding(
+            Verdict.NO_MAJORITY, text=_NO_MAJORITY.format(_join_names(names), what), what=what
+        )
+    differing = tuple(rank for rank, row in enumerate(rows) if row != common)
+    return Finding(
+        Verdict.SOME_DIFFER,
+        differing,
+        _SOME_DIFFER.format(_join_names([names[rank] for rank in differing]), what),
+        what,
+    )
+
+
+def rounding_difference(parameter: str, when: str, source: str, *, is_new: bool) -> Finding:
+    """Return the Finding for weights that differ by rounding. All take over those of `source`."""
+    text = _ROUNDING.format(parameter, when, source) if is_new else ""
+    return Finding(Verdict.ROUNDING, text=text, what=f"{parameter} differs by rounding, {when}")
+
+
+def when_last_equal(
+    step: int, first_steps: list[int], last_compared_steps: list[int], levelled_steps: list[int]
+) -> tuple[int, str]:
+    """Return the last step at which the weights were known to be equal, and a phrase for messages.
+
+    The tolerance for rounding grows with the number of steps since then. Each list has an entry for
+    each member, which is negative if the member knows no such step.
+    """
+    # Members that round differently compare no digests, so for them only the levelling counts.
+    equal_at = max(levelled_steps) if max(levelled_steps) >= 0 else max(last_compared_steps)
+    if equal_at >= 0:
+        return equal_at, f"since a step between {equal_at} and {step}"
+    # Groups begin with equal weights, so fall back on the earliest step that was compared.
+    equal_at = min((at for at in first_steps if at >= 0), default=step)
+    return equal_at, f"at step {step}, when it was first compared"
+
+
+def _join_names(names: Sequence[str]) -> str:
+    """Join names as in a sentence: a, b and c."""
+    *others, last = names
+    return " and ".join(filter(None, (", ".join(others), last)))

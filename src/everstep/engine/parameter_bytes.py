@@ -1,0 +1,52 @@
+"""Gives access to the bytes that this rank holds of a parameter, in the order of their memory.
+
+A parameter may be sharded over ranks, be without values, or have gaps in its memory. The code that
+compares, levels or lends weights uses these functions, so that it need not tell those cases apart.
+"""
+
+import torch
+from torch import Tensor
+
+from everstep.recovery.layout import as_bytes, raw_view
+from everstep.recovery.sharded import is_sharded, local_of
+
+
+def local_values(parameter: Tensor) -> Tensor | None:
+    """Return this rank's values of the parameter, or None if it has none.
+
+    It has none if it is on "meta", uninitialised or empty, or if its storage has been freed.
+    """
+    if torch.nn.parameter.is_lazy(parameter):
+        return None
+    values = local_of(parameter) if is_sharded(parameter) else parameter
+    try:
+        return values if values.data_ptr() else None
+    except RuntimeError:
+        # This is a subclass of Tensor that has no memory of its own.
+        return None
+
+
+def values_in_memory(values: Tensor) -> Tensor:
+    """Return the bytes of `values` as a flat uint8 tensor.
+
+    That is a view of the memory in its own order, or a copy if the memory has gaps.
+    """
+    if is_dense(values):
+        return raw_view(values, int(values.storage_offset()) * values.element_size(), values.nbytes)
+    return as_bytes(values.detach())
+
+
+def is_dense(values: Tensor) -> bool:
+    """Return whether the elements fill their memory without gaps or overlaps.
+
+    They may do so in any order, such as channels_last.
+    """
+    # In ascending order, each stride must be the product of the sizes before it. A dimension of
+    # size 1 may have any stride.
+    expected = 1
+    for stride, size in sorted(zip(values.stride(), values.shape, strict=True)):
+        if size != 1:
+            if stride != expected:
+                return False
+            expected *= size
+    return True

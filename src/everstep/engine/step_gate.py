@@ -1,0 +1,152 @@
+"""Decides whether a step may begin at this place of the script's loop, or has to wait.
+
+A joiner's script starts at the top of its loop, so it must take over the state that the members
+have at the top of theirs. That also holds for a group that is *left out*: it has lost its place in
+the quorum, and must join again. So the gate holds a step back in two cases:
+
+- The group *awaits an entrance*. A transfer of state is due, and the script is about to reach an
+  entrance, a call at which an iteration begins (entrances.py). The step begins there.
+- The group *sits out*. It was left out in the middle of an iteration. Until the iteration ends its
+  script goes on, but nothing is reduced or voted on.
+
+The Engine tells the gate what the script does, and asks it before it begins a step, reduces or
+votes. The gate itself talks to no other group.
+"""
+
+from types import CodeType
+
+from everstep.engine.entrances import Entrances
+from everstep.engine.step_result import StepResult
+from everstep.engine.turns import STEPS_KEPT, Turns
+
+# A group sits out at most this many steps, in case the end of its iteration is never detected. The
+# number exceeds the longest iteration that turns.py can detect.
+SIT_OUT_STEPS_MAX = STEPS_KEPT
+# `StepGate._first_zero_grad` has this value if the script has made a step before any `zero_grad()`.
+_AFTER_A_STEP = "after a step"
+_SITS_OUT = "this group joins the others when its next iteration begins"
+
+
+class StepGate:
+    """Follows one script's loop, and holds its steps back. Only the training thread uses it."""
+
+    def __init__(self) -> None:
+        # These two find out where an iteration of the loop ends.
+        self.turns = Turns()
+        self.entrances = Entrances()
+        # Where the script first called `zero_grad()`. It is None until then, or _AFTER_A_STEP.
+        self._first_zero_grad: object = None
+        # The last vote has admitted joiners, who wait for the next step to begin.
+        self._are_joiners_waiting = False
+        # This group lost its place in the quorum in the last step, and must join again.
+        self._was_left_out = False
+        # A forward pass or `zero_grad()` would have begun the step, but that was put off until the
+        # script's next entrance.
+        self.awaits_entrance = False
+        # How many more steps this group sits out at most. The end of the iteration resets it to 0.
+        self._steps_to_sit_out = 0
+
+    def manager_starts(self) -> None:
+        """Forget a transfer that was due when the Manager last ended."""
+        self._are_joiners_waiting = False
+        self._was_left_out = False
+        self.awaits_entrance = False
+
+    @property
+    def sits_out(self) -> bool:
+        return self._steps_to_sit_out > 0
+
+    @property
+    def holds_step_back(self) -> bool:
+        """Whether this group sits out, or awaits an entrance."""
+        return self.sits_out or self.awaits_entrance
+
+    @property
+    def does_transfer_follow_vote(self) -> bool:
+        """Whether the last vote has made a transfer of state due, from or to this group."""
+        return self._are_joiners_waiting or self._was_left_out
+
+    def ends_iteration(self) -> bool:
+        """Return whether the next step begins an iteration of the script's loop.
+
+        The entrances decide that if they can, and otherwise the order of the optimizers' turns.
+        """
+        by_entrances = self.entrances.ends_iteration()
+        return self.turns.ends_iteration() if by_entrances is None else by_entrances
+
+    # ---- before a step begins
+
+    def note_zero_grad(self, place: tuple[CodeType, int]) -> bool:
+        """Return whether a step may begin at this `zero_grad()`, which the line `place` has called.
+
+        It may only at the line of the script's first `zero_grad()`, and only if that call came
+        before the first step. That line is then at the top of the loop.
+
+        Any other `zero_grad()` may be in the middle of an iteration. Suppose that a script calls
+        `step()`, then `zero_grad()`, and then updates an average of the weights. If the next step
+        began at that `zero_grad()`, a joiner would get the average without the update. So that step
+        begins later, with its forward pass at the latest.
+        """
+        # If a step came first, `_first_zero_grad` stays _AFTER_A_STEP, which equals no `place`.
+        self._first_zero_grad = self._first_zero_grad or place
+        return self._first_zero_grad == place
+
+    def await_entrance(self) -> None:
+        """Put the step off until the script's next entrance."""
+        self.awaits_entrance = True
+
+    def stop_awaiting_entrance(self) -> None:
+        self.awaits_entrance = False
+
+    def give_up_entrance(self) -> bool:
+        """Stop awaiting an entrance, since the script reduces or votes without having passed it.
+
+        Return True if the caller must now begin the step that was put off.
+        """
+        if not self.awaits_entrance:
+            return False
+        self.awaits_entrance = False
+        if self._are_joiners_waiting and not self._was_left_out:
+            # This group only sends the state, and the step cannot be put off any longer.
+            return True
+        if not self.sits_out:
+            # This group must not take the state over in the middle of a pass. It sits the step out.
+            self._steps_to_sit_out = 1
+        return False
+
+    def left_out_between_votes(self) -> None:
+        """Sit out the rest of the iteration, unless the next step begins a new one."""
+        if not self.ends_iteration() and not self.sits_out:
+            self._steps_to_sit_out = SIT_OUT_STEPS_MAX
+
+    def step_begins(self) -> None:
+        """Note that the step begins, and with it any transfer that is due."""
+        self._are_joiners_waiting = False
+        self._was_left_out = False
+        self.entrances.step_begins()
+
+    # ---- at the end of a step
+
+    def step_made(self, turn: str) -> None:
+        """Count the step that is about to be decided. `turn` says whose step it is (turns.py)."""
+        self.entrances.step_made()
+        self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
+        self.turns.take(turn)
+
+    def sit_step_out(self, known_step: int) -> StepResult:
+        """Count a step that this group sits out, and return the result that replaces its vote's."""
+        self._steps_to_sit_out -= 1
+        return StepResult(
+            committed=False, step=known_step, participants=0, why=_SITS_OUT, is_left_out=True
+        )
+
+    def left_out_in_vote(self) -> None:
+        """Sit out the rest of the iteration. If nothing is left of it, `step_decided` ends that."""
+        self._steps_to_sit_out = SIT_OUT_STEPS_MAX
+
+    def step_decided(self, decision: StepResult) -> None:
+        """Stop sitting out if the iteration has ended, and note whether a transfer is due."""
+        if self.sits_out and self.ends_iteration():
+            self._steps_to_sit_out = 0
+        self._are_joiners_waiting = decision.lets_in
+        self._was_left_out = decision.is_left_out
