@@ -54,7 +54,8 @@ from join_pause import pauses, spawn
 from rival_transfer import NAMES as RIVALS
 
 from everstep.core.types import QuorumId
-from everstep.net.peer_auth import Badge, Call, complete
+from everstep.net.call import Call, complete
+from everstep.net.peer_auth import Badge
 from everstep.recovery import Arrival, HttpTransport, Meeting, Peer, Place, Snapshot, Transfer
 from everstep.recovery.http_fetch import PURPOSE
 from everstep.recovery.http_transport import tune_if_same_host

@@ -20,10 +20,11 @@ import msgspec
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from everstep.collectives import gloo, torch_private
+from everstep.collectives import gloo_work
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.process_group import Membership, ReduceOp, Work
 from everstep.collectives.store import HostedStore, connect_store
+from everstep.collectives.torch_private import backends
 from everstep.core.types import QuorumId, host_and_port
 from everstep.errors import PeerLost
 from tests.kit.forks import Forked
@@ -271,7 +272,7 @@ def _host(state: _State) -> str:
 
 def _census(state: _State) -> tuple[int, int]:
     """Open descriptors and threads of this process, when the helpers and the stuck operations of past groups ended."""
-    gloo.free_parked()
+    gloo_work.free_parked()
     deadline = time.monotonic() + DEADLINE_S
     for thread in threading.enumerate():
         if thread.name == "everstep-gloo":
@@ -319,7 +320,7 @@ def _stop_before_connecting(
         return everybody
 
     membership = Membership(quorum_id=QuorumId(1, seq), rank=rank, size=size, timeout_s=DEADLINE_S)
-    torch_private.connect_gloo(membership, 1, torch_private.gloo_device(host), meet_and_stop)
+    backends.connect_gloo(membership, 1, backends.gloo_device(host), meet_and_stop)
 
 
 ORDERS: dict[str, Callable[..., Any]] = {

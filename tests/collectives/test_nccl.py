@@ -11,12 +11,15 @@ from typing import Any, ClassVar
 import pytest
 import torch
 
-from everstep.collectives import nccl, torch_private
+from everstep.collectives import nccl
+from everstep.collectives.by_device import ProcessGroupByDevice
 from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.nccl import Gpu, NcclGroup
+from everstep.collectives.nccl_gpu import Gpu
+from everstep.collectives.nccl_group import NcclGroup
 from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
 from everstep.collectives.rebuilt import RebuiltProcessGroup
 from everstep.collectives.store import HostedStore
+from everstep.collectives.torch_private.backends import TorchNccl
 from everstep.core.types import QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.settings import nccl_variables
@@ -161,7 +164,7 @@ class Party:
         ]
         self._threads = [ThreadPoolExecutor(1) for _ in range(count)]
 
-    def _make(self, rank: int, size: int, timeout_s: float) -> tuple[torch_private.TorchNccl, Any]:
+    def _make(self, rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Any]:
         stand_in = StandIn(rank, size, self._id_key)
         self.stand_ins.append(stand_in)
         return stand_in, stand_in.store
@@ -343,7 +346,7 @@ def test_a_group_of_one_is_the_identity_without_nccl(party: Callable[..., Party]
 
 
 def test_cpu_tensors_travel_over_the_group_for_the_cpu() -> None:
-    with nccl.ProcessGroupByDevice(GlooProcessGroup(), LocalProcessGroup()) as group:
+    with ProcessGroupByDevice(GlooProcessGroup(), LocalProcessGroup()) as group:
         group.configure(Membership(quorum_id=QuorumId(1, 1), rank=0, size=1))
         assert (group.quorum_id, group.rank, group.size) == (QuorumId(1, 1), 0, 1)
         tensor = torch.tensor([1.0])

@@ -16,7 +16,7 @@ from everstep.collectives.store import (
     StoreClient,
     connect_store,
 )
-from everstep.collectives.torch_private import queue_backward_callback
+from everstep.collectives.torch_private.backward import queue_backward_callback
 from everstep.core.types import host_and_port, joined
 from everstep.errors import PeerLost, StepInterrupted
 from tests.support.proven import proven

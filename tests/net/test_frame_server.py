@@ -10,7 +10,8 @@ import pytest
 
 from everstep.net.frame_server import BUFFERED_BYTES_MAX, FrameServer
 from everstep.net.frames import LENGTH, IllegalFrame, frame, read_exactly, read_message
-from everstep.net.peer_auth import Badge, Gate
+from everstep.net.gate import Gate
+from everstep.net.peer_auth import Badge
 from tests.support.proven import proven
 
 DEADLINE_S = 60.0

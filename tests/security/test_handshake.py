@@ -8,8 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from everstep.net import peer_auth
-from everstep.net.peer_auth import Badge, Call, Gate, NotProven, complete, seal, unseal, wait_for
+from everstep.net.call import Call, complete, wait_for
+from everstep.net.gate import PENDING_MAX, Gate
+from everstep.net.peer_auth import Badge, NotProven, seal, unseal
 
 SECRET = b"a token of this test"
 DEADLINE_S = 10.0
@@ -134,7 +135,7 @@ def test_a_crowd_of_silent_connections_costs_members_a_moment_and_the_process_64
         began_at = time.monotonic()
         call(guarded.address)
         assert time.monotonic() - began_at < 2.0
-        assert len(guarded.gate.fds()) <= peer_auth.PENDING_MAX + 1
+        assert len(guarded.gate.fds()) <= PENDING_MAX + 1
 
 
 def test_a_crowd_of_members_is_let_in_to_the_last() -> None:

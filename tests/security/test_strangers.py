@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from everstep.net.peer_auth import PENDING_MAX, Badge, Call, complete
+from everstep.net.call import Call, complete
+from everstep.net.gate import PENDING_MAX
+from everstep.net.peer_auth import Badge
 from tests.support.proc import listening_ports, open_descriptors, resident_bytes
 from tests.train.job import Job, Running, assert_nothing_lost, assert_same_bits
 

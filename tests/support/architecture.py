@@ -60,7 +60,7 @@ TENSOR_MAKERS = (
     *("rand", "randint", "randn", "randperm"),
 )
 TORCH_FILES = frozenset({f"src/{PACKAGE}/launcher/store_host.py"})
-TORCH_PRIVATE_FILE = f"src/{PACKAGE}/collectives/torch_private.py"
+TORCH_PRIVATE_FOLDER = f"src/{PACKAGE}/collectives/torch_private/"
 ENVIRONMENT_FILES = frozenset(
     f"src/{PACKAGE}/{name}.py"
     for name in (
@@ -290,14 +290,14 @@ def tensors_name_their_device(source: Source) -> Iterator[str]:
                 )
 
 
-def private_torch_is_in_one_file(source: Source) -> Iterator[str]:
-    if not source.is_package_source or source.path == TORCH_PRIVATE_FILE:
+def private_torch_is_in_one_folder(source: Source) -> Iterator[str]:
+    if not source.is_package_source or source.path.startswith(TORCH_PRIVATE_FOLDER):
         return
     for use in source.uses:
         parts = use.name.split(".")
         if parts[0] == "torch" and any(_is_private(part) for part in parts[1:]):
             yield _at(
-                source, use.line, f"private {use.name}; wrap it in {TORCH_PRIVATE_FILE}, with why"
+                source, use.line, f"private {use.name}; wrap it in {TORCH_PRIVATE_FOLDER}, with why"
             )
 
 

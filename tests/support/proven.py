@@ -3,7 +3,9 @@
 import socket
 import time
 
-from everstep.net.peer_auth import Badge, Call, Gate, complete, wait_for
+from everstep.net.call import Call, complete, wait_for
+from everstep.net.gate import Gate
+from everstep.net.peer_auth import Badge
 
 DEADLINE_S = 10.0
 

@@ -1,19 +1,13 @@
-"""The base classes of the Gloo and NCCL process groups, which are rebuilt for each quorum.
+"""The base class of the Gloo and NCCL process groups, which are rebuilt for each quorum.
 
-In this file a *group* is a communicator between the quorum's members, not a replica group.
-A `QuorumGroup` is one backend's group for one quorum. A `RebuiltProcessGroup` outlives the quorums.
-It builds a QuorumGroup for each, sends operations to the newest, and frees those that have failed
-or are released. A build may block within torch. So it runs on a helper thread, and `configure` can
-stop waiting for it.
+In this file a *group* is a communicator between one quorum's members (a `QuorumGroup`), not a
+replica group. A `RebuiltProcessGroup` outlives the quorums. It builds a group for each, sends
+operations to the newest, and frees those that have failed or are released. A build may block within
+torch. So it runs on a helper thread, and `configure` can stop waiting for it.
 
-A group ends in up to four stages:
-
-    condemn      no more operations start
-    cut          the operations under way are made to fail
-    drain        the caller waits until they no longer touch their tensors
-    take_down    the group's threads and descriptors are freed
-
-To *abort* a group is to condemn and cut it.
+To *abort* a group is to *condemn* it, so that no more operations start, and to *cut* it, so that
+those under way fail. It is then *drained*, which waits for those operations, and *taken down*,
+which frees it. quorum_group.py defines these stages.
 """
 
 import ctypes
@@ -21,9 +15,8 @@ import logging
 import os
 import threading
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -33,9 +26,10 @@ from everstep.collectives.process_group import (
     ReduceOp,
     Work,
 )
-from everstep.collectives.store import MEMBERS_MAX, StoreClient, connect_store
+from everstep.collectives.quorum_group import QuorumGroup
+from everstep.collectives.store import MEMBERS_MAX
 from everstep.collectives.wires import Wires
-from everstep.core.types import LocalProtocolError, QuorumId, host_and_port
+from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.net import fork_guard
 
@@ -49,177 +43,9 @@ CUT_BUILD_TIMEOUT_S = 0.05
 _CUT_INTERVAL_S = 0.001
 # If a build overruns its own timeout by this much, the thread that waits for it condemns it.
 BUILD_GRACE_S = 15.0
-# A group remembers each operation until somebody has waited for it, which may never happen. So when
-# it remembers this many, it forgets those that have completed.
-PENDING_MAX = 256
 
 _log = logging.getLogger(__name__)
 _trim_lock = threading.Lock()
-
-
-class Operation(Work, Protocol):
-    """An operation as its group sees it."""
-
-    def wait_until(self, deadline: float, /) -> bool:
-        """Wait without raising. Return False if the operation has not ended by `deadline`."""
-
-
-WorkT = TypeVar("WorkT", bound=Operation)
-
-
-class QuorumGroup(ABC, Generic[WorkT]):
-    """The group of one quorum.
-
-    `build` and `take_down` run on helper threads. Any thread may call `condemn` and `cut`.
-    """
-
-    def __init__(self, membership: Membership) -> None:
-        self.membership = membership
-        # What each member passed to `configure`, by rank. Before the build it holds only our own.
-        self.payloads = [b""]
-        # Plain TCP connections between the members, for the vote on whether a step commits.
-        self.wires: Wires | None = None
-        # This is set whether or not the build has succeeded.
-        self.build_ended = threading.Event()
-        # `configure` waits for this one, so that an abort wakes it even while the build blocks.
-        self.build_ended_or_condemned = threading.Event()
-        self.is_condemned = False
-        # The error that has made the group unusable, if any.
-        self._failure: BaseException | None = None
-        # The operations that were issued, and are not yet known to have ended.
-        self._pending: set[WorkT] = set()
-        # This is open only while the group is being built.
-        self._store_client: StoreClient | None = None
-
-    @property
-    @abstractmethod
-    def is_usable(self) -> bool: ...
-
-    @abstractmethod
-    def allreduce(self, tensor: Tensor, op: ReduceOp) -> WorkT: ...
-
-    def failure(self) -> BaseException:
-        """Return the exception that says why the group cannot be used.
-
-        A PeerLost or StepInterrupted is a new object at each call, because an exception that is
-        raised twice keeps the frames of its first traceback alive.
-        """
-        failure = self._failure
-        if isinstance(failure, PeerLost):
-            return PeerLost(str(failure), failure.peer)
-        if failure is None or isinstance(failure, StepInterrupted):
-            return StepInterrupted(
-                str(failure or f"quorum {self.membership.quorum_id} is not built")
-            )
-        return failure
-
-    def condemn(self, failure: StepInterrupted | None = None) -> None:
-        """Refuse new operations, and make a build stop at its next check of `is_condemned`.
-
-        Operations that are under way go on until `cut`. The group keeps its first failure, so
-        `failure` is ignored if there is one already.
-        """
-        if not self.is_condemned:
-            if self._failure is None:
-                self._failure = failure or StepInterrupted(
-                    f"quorum {self.membership.quorum_id} was aborted"
-                )
-            self.is_condemned = True
-        self.build_ended_or_condemned.set()
-
-    @abstractmethod
-    def cut(self) -> None:
-        """Make a condemned group's operations fail, without waiting for them.
-
-        While the group is being built, repeat this until `build_ended` is set.
-        """
-
-    def drain(self, deadline: float) -> bool:
-        """Wait until no operation of an aborted group can touch its tensor.
-
-        Return False if some are still running at `deadline`. Those are given up: nobody waits for
-        them any more, and their tensors must not be used again. NCCL cannot give an operation up,
-        and raises LocalProtocolError instead.
-        """
-        return all(work.wait_until(deadline) for work in tuple(self._pending))
-
-    @abstractmethod
-    def take_down(self) -> None:
-        """Abort the group, and free its threads and descriptors."""
-
-    @abstractmethod
-    def fds(self) -> list[int]:
-        """List the descriptors that a forked child must release.
-
-        This runs in the child, so it must take no lock: a thread of the parent may have held it.
-        """
-
-    @abstractmethod
-    def leak_in_child(self) -> None:
-        """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""
-
-    def forget(self, work: WorkT) -> None:
-        self._pending.discard(work)
-
-    def _add_pending(self, work: WorkT) -> WorkT:
-        """Remember an operation until it is known to have ended."""
-        if len(self._pending) >= PENDING_MAX:
-            self._pending = {other for other in self._pending if not other.is_completed()}
-        self._pending.add(work)
-        return work
-
-    def build(self) -> None:
-        """Connect to every member. Afterwards `is_usable` is true, or `failure()` says why not."""
-        try:
-            self._build()
-        except StepInterrupted as error:
-            self._failure = self._failure or error
-        except RuntimeError as error:
-            # torch raises this type, whatever went wrong.
-            self._failure = self._failure or self._to_peer_lost(str(error))
-        except BaseException as error:
-            # Nothing may escape the helper thread. The caller of `configure` raises the error.
-            self._failure = self._failure or error
-        self.build_ended.set()
-        self.build_ended_or_condemned.set()
-
-    @abstractmethod
-    def _build(self) -> None: ...
-
-    def clean_up_build(self) -> None:
-        """Clean up after the build, successful or not. `configure` does not wait for this."""
-        if self._store_client is not None:
-            self._store_client.close()
-
-    @abstractmethod
-    def _to_peer_lost(self, error: str) -> PeerLost:
-        """Convert the message of an error that torch has raised into a PeerLost."""
-
-    def _connect_to_store(self) -> None:
-        me = self.membership
-        self._store_client = connect_store(
-            host_and_port(me.store),
-            is_aborted=lambda: self.is_condemned,
-            token=me.token,
-            keys=me.keys,
-        )
-
-    def _gather(self, key: str, own_value: bytes) -> list[bytes]:
-        """Exchange a value through the store, and return every member's by rank."""
-        me = self.membership
-        client = self._store_client
-        self._raise_if_condemned()
-        assert client is not None
-        key_prefix = me.keys
-        try:
-            return client.gather(key_prefix + key, me.rank, me.size, own_value, me.timeout_s)
-        except PeerLost as error:
-            self._raise_if_condemned()
-            raise PeerLost(f"quorum {me.quorum_id}: {error}", error.peer) from None
-
-    def _raise_if_condemned(self) -> None:
-        if self.is_condemned:
-            raise StepInterrupted(f"quorum {self.membership.quorum_id} was aborted")
 
 
 class RebuiltProcessGroup(ReconfigurableProcessGroup):

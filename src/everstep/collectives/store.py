@@ -29,9 +29,11 @@ import msgspec
 from everstep.core.types import Address, joined
 from everstep.errors import PeerLost, StepInterrupted
 from everstep.net import fork_guard
+from everstep.net.call import Call, complete
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import FrameTooLong, IllegalFrame, frame, read_message
-from everstep.net.peer_auth import Badge, Call, Gate, NotProven, complete, seal, unseal
+from everstep.net.gate import Gate
+from everstep.net.peer_auth import Badge, NotProven, seal, unseal
 
 MEMBERS_MAX = 4096
 CONNECTIONS_MAX = 4 * MEMBERS_MAX

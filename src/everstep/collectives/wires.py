@@ -29,7 +29,9 @@ import msgspec
 from everstep.collectives.process_group import Membership
 from everstep.core.types import LocalProtocolError
 from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
-from everstep.net.peer_auth import Badge, Call, Gate, wait_for
+from everstep.net.call import Call, wait_for
+from everstep.net.gate import Gate
+from everstep.net.peer_auth import Badge
 
 CONNECT_TIMEOUT_S = 10.0
 # `who_left` has to wait, since the kernel closes a dead process's connections one by one.

@@ -17,7 +17,7 @@ from torch import Tensor
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.nccl import NcclProcessGroup
 from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
-from everstep.collectives.torch_private import allreduce_options, broadcast_options
+from everstep.collectives.torch_private.backends import allreduce_options, broadcast_options
 from everstep.collectives.votes import Ended, ProcessGroupWithVotes
 from everstep.collectives.wires import CONTENT_MAX
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import torch
 
-from everstep.collectives.torch_private import (
+from everstep.collectives.torch_private.backward import (
     backward_pass_id,
     enclosing_backward_node,
     queue_backward_callback,

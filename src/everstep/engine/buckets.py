@@ -19,7 +19,7 @@ from typing import TypeGuard
 import torch
 
 from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
-from everstep.collectives.torch_private import copy_each
+from everstep.collectives.torch_private.tensors import copy_each
 from everstep.core.types import Quorum
 from everstep.engine.header import ROW_NUMBERS, StepHeader
 from everstep.engine.upload import upload

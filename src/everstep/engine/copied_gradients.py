@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from everstep.collectives.process_group import Work
-from everstep.collectives.torch_private import copy_each
+from everstep.collectives.torch_private.tensors import copy_each
 from everstep.engine.buckets import Bucket
 from everstep.engine.siblings import Siblings
 from everstep.engine.upload import upload

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 import torch
 
 from everstep.collectives.process_group import ReduceOp
-from everstep.collectives.torch_private import copy_each
+from everstep.collectives.torch_private.tensors import copy_each
 from everstep.engine.comparison import Comparison, are_equal, extremes
 from everstep.engine.findings import Verdict
 from everstep.engine.siblings import Siblings

@@ -7,7 +7,7 @@ torch's own wrappers, such as FSDP, are meant to stay within the replica group, 
 from collections.abc import Callable
 from types import FrameType
 
-from everstep.collectives.torch_private import watch_default_group
+from everstep.collectives.torch_private.collective_hook import watch_default_group
 
 # Collectives that these packages issue are meant for the ranks of one replica group.
 _EXEMPT_PACKAGES = frozenset({"torch", "torchtitan", "everstep"})

@@ -29,7 +29,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from everstep.collectives.torch_private import backward_pass_id
+from everstep.collectives.torch_private.backward import backward_pass_id
 from everstep.core.member.partial import Setback
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import Quorum

@@ -19,7 +19,7 @@ import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from everstep.collectives.torch_private import untraced
+from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.member.replica_events import LookForDonor
 from everstep.core.messages import Activity, Donor
 from everstep.engine.background_fetch import BackgroundFetch

@@ -9,7 +9,7 @@ import sys
 
 import torch
 
-from everstep.collectives.torch_private import flat_shards
+from everstep.collectives.torch_private.modules import flat_shards
 from everstep.recovery.sharded import is_sharded
 
 

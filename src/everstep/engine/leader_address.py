@@ -15,7 +15,7 @@ import functools
 import torch.distributed
 from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
-from everstep.collectives.torch_private import default_store
+from everstep.collectives.torch_private.script_groups import default_store
 from everstep.compat.releases import leaders_store
 from everstep.core.types import host_and_port
 from everstep.errors import ConfigError

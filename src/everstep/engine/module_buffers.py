@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 
 from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
-from everstep.collectives.torch_private import copy_each
+from everstep.collectives.torch_private.tensors import copy_each
 from everstep.core.types import Quorum
 from everstep.engine.buckets import local_part
 from everstep.engine.upload import upload

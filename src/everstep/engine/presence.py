@@ -25,8 +25,9 @@ from typing import Any
 import torch
 
 from everstep import __version__
+from everstep.collectives.by_device import ProcessGroupByDevice
 from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.nccl import NcclProcessGroup, ProcessGroupByDevice
+from everstep.collectives.nccl import NcclProcessGroup
 from everstep.collectives.process_group import ReconfigurableProcessGroup
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes

@@ -18,12 +18,9 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from everstep.collectives.torch_private import (
-    backward_pass_id,
-    flat_parameters,
-    is_within_transform,
-    untraced,
-)
+from everstep.collectives.torch_private.backward import backward_pass_id
+from everstep.collectives.torch_private.modules import flat_parameters
+from everstep.collectives.torch_private.tracing import is_within_transform, untraced
 from everstep.core.types import Quorum
 from everstep.engine.backward_pass import BackwardPass, PassEnds
 from everstep.engine.buckets import Bucket, GradientReduction

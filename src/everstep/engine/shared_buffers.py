@@ -27,7 +27,8 @@ import dataclasses
 
 import torch
 
-from everstep.collectives.torch_private import is_persistent, writes_to
+from everstep.collectives.torch_private.modules import is_persistent
+from everstep.collectives.torch_private.tensors import writes_to
 from everstep.engine.copies import Copies
 from everstep.engine.engine import Engine
 from everstep.engine.module_buffers import Broadcast, ModuleBuffers, Place, buffers_of

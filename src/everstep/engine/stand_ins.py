@@ -12,7 +12,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from everstep.collectives.torch_private import outside_of_transforms, own_parameters
+from everstep.collectives.torch_private.modules import own_parameters
+from everstep.collectives.torch_private.tracing import outside_of_transforms
 
 
 class _Slot(NamedTuple):

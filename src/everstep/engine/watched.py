@@ -12,7 +12,7 @@ from operator import is_
 import torch
 from torch import Tensor
 
-from everstep.collectives.torch_private import tables_of
+from everstep.collectives.torch_private.modules import tables_of
 from everstep.engine.weight_parts import Layout, Watched
 
 

@@ -9,7 +9,7 @@ from typing import Protocol
 
 import torch
 
-from everstep.collectives.torch_private import backward_pass_id
+from everstep.collectives.torch_private.backward import backward_pass_id
 from everstep.engine.uneven_passes import Passes
 from everstep.errors import ConfigError
 

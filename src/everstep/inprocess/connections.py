@@ -8,7 +8,6 @@ import logging
 import socket
 from collections.abc import Callable, Iterable
 
-from everstep.collectives import torch_private
 from everstep.collectives.gloo_epoll import watched_by_gloo
 from everstep.collectives.sockets import (
     Ends,
@@ -19,6 +18,8 @@ from everstep.collectives.sockets import (
     open_sockets,
     sever,
 )
+from everstep.collectives.torch_private.script_groups import abort_nccl_groups
+from everstep.collectives.torch_private.script_stores import reconnect_store
 from everstep.core.types import Address
 
 STORE_CONNECT_TIMEOUT_S = 5.0
@@ -55,7 +56,7 @@ class Connections:
 
     def cut_collectives(self) -> list[OpenSocket]:
         """Make every collective of this process fail. Return Gloo's sockets."""
-        torch_private.abort_nccl_groups()
+        abort_nccl_groups()
         gloo_sockets = watched_by_gloo()
         self._cut(gloo_sockets)
         return gloo_sockets
@@ -101,7 +102,7 @@ class Connections:
         while self._stores_to_reconnect:
             opened, address = self._stores_to_reconnect.popitem()
             try:
-                torch_private.reconnect_store(opened, address, STORE_CONNECT_TIMEOUT_S)
+                reconnect_store(opened, address, STORE_CONNECT_TIMEOUT_S)
             except (OSError, RuntimeError) as error:
                 _log.warning(
                     "a store that was made before the call cannot be used any more: %s", error

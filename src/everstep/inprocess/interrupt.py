@@ -1,6 +1,6 @@
 """Lets other threads end a function that runs on the main thread, wherever that function is.
 
-A watching thread uses three means:
+restartable.py calls the function through an `Interrupter`. Its watching thread uses three means:
 
 - It sends a signal, whose handler raises `Interrupted` in the function. The signal also wakes
   `time.sleep`, a lock or a read.
@@ -9,7 +9,7 @@ A watching thread uses three means:
 - If the function has still not ended after a timeout, faulthandler writes every thread's stack and
   ends the whole process. faulthandler's thread runs in C and needs no GIL.
 
-The rest of the time, the watching thread checks whether the function hangs.
+The rest of the time, the watching thread checks whether the function hangs (progress.py).
 
 `here.words` is the shared memory through which this process and its agent (`everstep run`) exchange
 heartbeats and requests (monitor/page.py).
@@ -24,13 +24,19 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from types import FrameType
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
-from everstep.collectives import torch_private
-from everstep.core.hangs.stacks import own_line, waits_for_others
+from everstep.collectives.torch_private.script_stores import ports_of_stores
 from everstep.errors import ConfigError
 from everstep.inprocess.connections import Connections
+from everstep.inprocess.main_stack import (
+    Position,
+    is_importing,
+    main_frame,
+    main_stack,
+    position_of,
+)
+from everstep.inprocess.progress import Progress, allowed_stall_s, check_interval_s
 from everstep.monitor.beats import attach, here
 from everstep.monitor.error_file import handled_error
 from everstep.monitor.page import W_ABORT_REQUESTED, W_ABORT_TIMEOUT_MS, W_BEAT
@@ -43,12 +49,6 @@ REPEAT_S = 0.2
 CUT_STORES_AFTER_S = REPEAT_S / 2
 # After this time, every connection that the function has opened is cut.
 CUT_ALL_AFTER_S = 1.0
-CHECKS_PER_HANG_TIMEOUT = 20
-# The checks must not be rarer than this, because the agent may report a hang at any time.
-CHECK_INTERVAL_MAX_S = 1.0
-# A rank that waits in a collective gets this multiple of the hang timeout. That way the rank that
-# holds up the collective times out first, and is reported as the one that hangs.
-WAITING_FACTOR = 1.15
 _STDERR_FD = 2
 
 _log = logging.getLogger("everstep.restartable")
@@ -60,15 +60,6 @@ class Interrupted(BaseException):
 
     It does not derive from Exception, so that the script's `except Exception` does not catch it.
     """
-
-
-class _Position(NamedTuple):
-    """The place in the code where the main thread is."""
-
-    # This is its stack, in faulthandler's format.
-    stack: str
-    # This names the script's own line for a message, such as " at train.py:48". It may be empty.
-    at_line: str
 
 
 class Interrupter:
@@ -118,9 +109,7 @@ class Interrupter:
         # `_is_cleaning_up` says why that matters.
         self._handled_before_end: BaseException | None = None
 
-        self._call_began_at = 0.0
-        # When the signal's handler last ran, which proves that the main thread ran Python code.
-        self._last_ran_python_at = 0.0
+        self._progress = Progress()
         self._thread = threading.Thread(
             target=self._watch, name="everstep-restartable", daemon=True
         )
@@ -202,7 +191,7 @@ class Interrupter:
         self._has_called_abort = False
         _let_agent_watch_again()
         self.connections.note_open_sockets()
-        self._call_began_at = self._last_ran_python_at = time.monotonic()
+        self._progress.note_new_call()
         try:
             with self._changed:
                 self._is_running = True
@@ -264,7 +253,7 @@ class Interrupter:
         self.connections.forget_cuts()
 
     def _on_signal(self, _number: int, _frame: object) -> None:
-        self._last_ran_python_at = time.monotonic()
+        self._progress.note_python_ran()
         self._raise_if_must_end()
 
     def _raise_if_must_end(self) -> None:
@@ -275,7 +264,11 @@ class Interrupter:
         if not self._must_end() or self._atomic_depth > 0:
             return
         _, handled, _ = sys.exc_info()
-        if self._is_cleaning_up(handled) or _is_importing():
+        if self._is_cleaning_up(handled):
+            return
+        # A package that is left half imported would fail in every later call. Imports can come
+        # late: torch imports its compiler only when the first optimizer is made, for example.
+        if is_importing(below=Interrupter.call.__code__):
             return
         raise Interrupted(self._end_reason)
 
@@ -304,7 +297,7 @@ class Interrupter:
         if stores_too:
             # Hold `_changed` while reading the main thread's frames. `_position` says why.
             with self._changed:
-                ports_in_use = torch_private.ports_of_stores(_main_frame())
+                ports_in_use = ports_of_stores(main_frame())
             self.connections.cut_stores(ports_in_use)
             self.connections.cut_waits_for_peers(gloo_sockets)
         if all_new:
@@ -327,9 +320,7 @@ class Interrupter:
     # ---- the watching thread
 
     def _watch(self) -> None:
-        interval_s = CHECK_INTERVAL_MAX_S
-        if self._hang_timeout_s is not None:
-            interval_s = min(interval_s, self._hang_timeout_s / CHECKS_PER_HANG_TIMEOUT)
+        interval_s = check_interval_s(self._hang_timeout_s)
         while True:
             with self._changed:
                 must_end = self._changed.wait_for(
@@ -345,11 +336,7 @@ class Interrupter:
                 self._check_for_hang()
 
     def _check_for_hang(self) -> None:
-        """Make the function fail if it hangs.
-
-        A function that sends heartbeats counts as hung when they stop for `hang_timeout_s`. Any
-        other function counts as hung when the main thread runs no Python code for that long.
-        """
+        """Make the function fail if it hangs, by the agent's judgement or by our own."""
         if here.words[W_ABORT_REQUESTED]:
             self.fail(f"it hangs{self._position().at_line}, as its agent says")
         if self._hang_timeout_s is None:
@@ -358,29 +345,19 @@ class Interrupter:
         # This only simulates the signal, so it interrupts no blocking call. The handler runs as
         # soon as the main thread executes Python code, and records that time.
         _thread.interrupt_main(SIGNAL)  # type: ignore[arg-type]  # any number will do
-        heartbeat_at = here.words[W_BEAT] / 1e9
-        sends_heartbeats = heartbeat_at > self._call_began_at
-        progress_at = heartbeat_at if sends_heartbeats else self._last_ran_python_at
+        progress_at = self._progress.last_at()
         position = self._position()
-        timeout_s = self._hang_timeout_s
-        if waits_for_others(position.stack):
-            timeout_s *= WAITING_FACTOR
+        timeout_s = allowed_stall_s(self._hang_timeout_s, position.stack)
         if time.monotonic() - progress_at >= timeout_s:
             self.fail(f"it hangs{position.at_line}: no progress for {self._hang_timeout_s:g} s")
 
-    def _position(self) -> _Position:
+    def _position(self) -> Position:
         """Return where the main thread is now."""
-        calls = []
         # A reference to a frame keeps the function's local variables alive, and the clean-up must
         # be able to free them. `_leave` takes the same lock, so it waits until this walk is done.
         with self._changed:
-            frame = _main_frame()
-            while frame is not None:
-                calls.append((frame.f_code.co_filename, str(frame.f_lineno), frame.f_code.co_name))
-                frame = frame.f_back
-        where = own_line([(file, line) for file, line, _ in calls])
-        stack = "\n".join(f'  File "{file}", line {line} in {name}' for file, line, name in calls)
-        return _Position(stack, f" at {where}" if where else "")
+            calls = main_stack()
+        return position_of(calls)
 
     def _end_function(self) -> None:
         """Cut connections and send the signal until the function ends. Cut more as time passes."""
@@ -427,20 +404,6 @@ def at_early_end(end: Callable[[BaseException], object]) -> None:
         interrupter.early_end_callbacks.append(end)
 
 
-def _is_importing() -> bool:
-    """Return whether the function is in the middle of an import.
-
-    A package that is left half imported would fail in every later call. Imports can come late:
-    torch imports its compiler only when the first optimizer is made, for example.
-    """
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code is not Interrupter.call.__code__:
-        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
-            return True
-        frame = frame.f_back
-    return False
-
-
 def _end_process_after(timeout_s: float) -> None:
     """Have faulthandler write all stacks to the log and end the process. That needs no GIL.
 
@@ -457,7 +420,3 @@ def _let_agent_watch_again() -> None:
     here.turn_monitoring_on()
     if here.words[W_BEAT]:
         here.words[W_BEAT] = time.monotonic_ns()
-
-
-def _main_frame() -> FrameType | None:
-    return sys._current_frames().get(threading.main_thread().ident or 0)

@@ -23,9 +23,12 @@ from datetime import timedelta
 import msgspec
 
 from everstep.core.restarts.calls import Calls, FromRank, Over, Send, Terms, ToRank
+from everstep.net.call import Call, complete
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame, read_exactly, read_message
-from everstep.net.peer_auth import Badge, Call, Gate, complete, set_tcp_options
+from everstep.net.gate import Gate
+from everstep.net.peer_auth import Badge
+from everstep.net.tcp_options import set_tcp_options
 from everstep.settings.config import GroupSettings, job_token
 from everstep.settings.hosts import is_loopback
 from everstep.settings.worker_environment import master_address

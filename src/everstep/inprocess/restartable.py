@@ -4,7 +4,8 @@ No process is restarted. The idea comes from `inprocess.Wrapper` in NVIDIA's res
 
 In this file an *attempt* is one call of the function on all ranks. A small server (meeting.py)
 makes the ranks begin and end each attempt together, by the rules in core/restarts/calls.py.
-interrupt.py ends a running function.
+interrupt.py ends a running function. attempt_store.py has the store from which the function makes
+its process groups.
 
 Each rank sends the server `Ready`, gets `Begin`, calls the function, and sends `Finished` or
 `Failed`. The server sends `End` to end a failed attempt, and `Over` when no attempt will follow.
@@ -20,22 +21,19 @@ import logging
 import queue
 import threading
 import time
-import traceback
 from collections.abc import Callable, Sequence
-from datetime import timedelta
-from types import TracebackType
 from typing import TypeVar, cast
 
 import torch
 import torch.distributed as dist
 
-# torch's stubs do not export these.
-from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
-
-from everstep.collectives import torch_private
-from everstep.core.hangs.stacks import OURS, own_line
+from everstep.collectives.torch_private.backends import Store
+from everstep.collectives.torch_private.script_groups import (
+    destroy_process_groups,
+    number_process_groups,
+)
+from everstep.collectives.torch_private.script_stores import override_env_rendezvous
 from everstep.core.restarts.calls import (
-    WHY_CHARS_MAX,
     Begin,
     End,
     Failed,
@@ -47,12 +45,18 @@ from everstep.core.restarts.calls import (
     Terms,
     ToRank,
 )
-from everstep.core.types import Address, host_and_port, joined
+from everstep.core.types import host_and_port, joined
 from everstep.errors import ConfigError, NotRestarted
 from everstep.inprocess import leftovers
-from everstep.inprocess.connections import STORE_CONNECT_TIMEOUT_S
+from everstep.inprocess.attempt_store import AttemptStore
 from everstep.inprocess.interrupt import Interrupted, Interrupter
-from everstep.inprocess.meeting import Meeting, listen, meet
+from everstep.inprocess.meeting import Meeting, meet
+from everstep.inprocess.restart_log import (
+    cause_of_restart,
+    describe_failure,
+    log_failure,
+    log_restart,
+)
 from everstep.monitor.beats import here
 from everstep.monitor.error_file import is_failure
 from everstep.settings.checks import check_count, check_duration
@@ -202,15 +206,10 @@ class _Run:
         self._inbox: queue.SimpleQueue[ToRank] = queue.SimpleQueue()
         self._meeting: Meeting | None = None
 
-        # The TCPStore from which the attempts create their process groups. Before the first
-        # attempt, this field keeps the launcher's store alive instead. Slower ranks may still have
-        # to read the server's port from the launcher's store.
-        self._store: object = None
-        self._store_address: Address = ("", 0)
-        self._hosts_store = False
-        # How often `init_process_group` has used that store in this attempt. The count is the same
-        # on all ranks.
-        self._init_process_group_calls = 0
+        # This keeps the launcher's store alive until this rank turns to the attempts' own store.
+        # Slower ranks may still have to read the server's port from the launcher's store.
+        self._launchers_store: object = None
+        self._store = AttemptStore()
 
         # What this rank's function raised in the last attempt, and when that attempt ended.
         self._error: BaseException | None = None
@@ -240,14 +239,12 @@ class _Run:
         )
         with contextlib.ExitStack() as stack:
             stack.enter_context(self._interrupter)
-            self._meeting, self._store = meet(self._group, terms, self._on_message)
+            self._meeting, self._launchers_store = meet(self._group, terms, self._on_message)
             stack.enter_context(contextlib.closing(self._meeting))
             # Each attempt sets RANK and WORLD_SIZE. This restores them at the end.
             stack.enter_context(restored_rank())
             # This makes a plain `init_process_group()` use the attempt's store.
-            stack.enter_context(
-                torch_private.override_env_rendezvous(self._store_for_process_group)
-            )
+            stack.enter_context(override_env_rendezvous(self._store_for_process_group))
             # Freeze all existing objects, so that garbage collections between attempts skip them.
             stack.callback(gc.unfreeze)
             gc.freeze()
@@ -259,7 +256,7 @@ class _Run:
                     self._clean_up()
                 except Exception:
                     # Log what the function has raised, since no next attempt will log it.
-                    self._log_error(logging.ERROR)
+                    log_failure(logging.ERROR, self._attempt.number, self._error)
                     raise
 
     def _make_attempt(self) -> tuple[bool, object]:
@@ -280,7 +277,7 @@ class _Run:
             # This is the boundary to the script's code. `sys.exit(0)` counts as a return, and is
             # raised again when all ranks have finished.
             if is_failure(error):
-                self._send(Failed(_describe(error)))
+                self._send(Failed(describe_failure(error)))
                 if not _is_worth_a_restart(error):
                     raise
                 self._error = error
@@ -300,30 +297,17 @@ class _Run:
         if begin.number == 0:
             return
         limit = self._options.max_restarts
-        ranks = self._group.size
-        cause = f"rank {begin.culprit}: {begin.why}" if ranks > 1 else begin.why
+        group = self._group
         # The culprit is the rank whose failure ended the attempt. Other errors are consequences.
-        is_culprit = begin.culprit == self._group.rank
+        is_culprit = begin.culprit == group.rank
         if limit is not None and begin.number > limit:
             if is_culprit and self._error is not None:
                 raise self._error
+            cause = cause_of_restart(begin, group.size)
             raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
-        self._log_error(logging.ERROR if is_culprit else logging.DEBUG)
-        logs_for_all = self._group.rank == begin.ranks[0]
-        _log.log(
-            logging.WARNING if logs_for_all else logging.INFO,
-            "restart %d%s after %.0f ms%s; %s",
-            begin.number,
-            "" if limit is None else f" of {limit}",
-            (time.monotonic() - self._ended_at) * 1e3,
-            f", on {len(begin.ranks)} of {ranks} ranks" if ranks > 1 else "",
-            cause,
-        )
-
-    def _log_error(self, level: int) -> None:
-        if self._error is not None:
-            exc_info = (type(self._error), self._error, _scripts_traceback(self._error))
-            _log.log(level, "attempt %d failed here", self._attempt.number, exc_info=exc_info)
+        level = logging.ERROR if is_culprit else logging.DEBUG
+        log_failure(level, self._attempt.number, self._error)
+        log_restart(begin, rank=group.rank, size=group.size, limit=limit, ended_at=self._ended_at)
 
     def _take_part(self, begin: Begin) -> object:
         """Set up this rank's place in the attempt, and call the function unless it is a spare."""
@@ -349,61 +333,31 @@ class _Run:
         if rank == SPARE:
             return None
         set_rank(rank, len(order))
-        torch_private.number_process_groups(begin.number * GROUPS_PER_ATTEMPT_MAX)
+        number_process_groups(begin.number * GROUPS_PER_ATTEMPT_MAX)
         options.initialize(self._attempt)
         return self._function(self._attempt)
 
     def _find_store(self, rank: int, world_size: int) -> None:
-        """Host the store of this attempt on rank 0, and connect the other ranks to it.
-
-        The last attempt's store is kept if its host is still there, because connecting is slow:
-        torch makes DNS lookups for each new connection, one connection after the other.
-        """
+        """Host the store of this attempt on rank 0, and connect the other ranks to it."""
         if rank == 0:
-            if not self._hosts_store or not _is_store_alive(self._store):
-                self._host_store()
-            self._send(StoreAt(joined(self._store_address)))
+            assert self._meeting is not None
+            self._launchers_store = None
+            self._store.host(self._meeting.host)
+            self._send(StoreAt(joined(self._store.address)))
         store_address = host_and_port(self._receive(StoreAt).address)
-        # Connect if the store is a new one, or if the old connection is broken. The address is
-        # compared first, because the host of a replaced store may be lost, and must not be pinged.
-        # A spare, whose rank is -1, does not connect.
-        if rank > 0 and (store_address != self._store_address or not _is_store_alive(self._store)):
-            self._store = None
-            self._hosts_store = False
-            self._store = TCPStore(
-                *store_address,
-                wait_for_workers=False,
-                timeout=timedelta(seconds=STORE_CONNECT_TIMEOUT_S),
-            )
-            self._store_address = store_address
+        if rank not in (0, SPARE):
+            self._launchers_store = None
+            self._store.connect(store_address)
         # The interrupter needs these to break off an `init_process_group` that is still waiting.
-        _, store_port = self._store_address
+        _, store_port = self._store.address
         self._interrupter.connections.store_port = store_port
         self._interrupter.connections.world_size = world_size
-        self._init_process_group_calls = 0
+        self._store.uses = 0
 
-    def _host_store(self) -> None:
-        assert self._meeting is not None
-        self._store = None
-        listener = listen(self._meeting.host)
-        _, port, *_ = listener.getsockname()
-        self._store_address = (self._meeting.host, port)
-        fd = listener.detach()
-        self._store = TCPStore(
-            *self._store_address, is_master=True, wait_for_workers=False, master_listen_fd=fd
-        )
-        self._hosts_store = True
-
-    def _store_for_process_group(self) -> tuple[torch_private.Store, int, int]:
-        """Return the store, the rank and the world size for the script's `init_process_group`.
-
-        Each call gets keys of its own, because the function may make another group after
-        `destroy_process_group`.
-        """
-        assert isinstance(self._store, TCPStore)
-        prefix = f"{self._attempt.number}/{self._init_process_group_calls}"
-        self._init_process_group_calls += 1
-        return PrefixStore(prefix, self._store), self._attempt.rank, self._attempt.world_size
+    def _store_for_process_group(self) -> tuple[Store, int, int]:
+        """Return the store, the rank and the world size for the script's `init_process_group`."""
+        attempt = self._attempt
+        return self._store.for_process_group(attempt.number), attempt.rank, attempt.world_size
 
     def _clean_up(self) -> None:
         """Free all that the failed attempt left behind, except what the script keeps on purpose."""
@@ -418,7 +372,7 @@ class _Run:
             callback(self._error or Interrupted("its function has ended"))
         # Close this process's sections (`es.section`) that are still open.
         here.end_all()
-        groups = torch_private.destroy_process_groups()
+        groups = destroy_process_groups()
         leftovers.clear_frames(self._error)
         attempt = dataclasses.replace(self._attempt, error=self._error)
         self._options.finalize(attempt)
@@ -437,7 +391,7 @@ class _Run:
         A group is freed when its last reference goes, so the thread only has to clear the list.
         """
         # If there are groups and none of them used our store, the script has made its own store.
-        used_scripts_store = bool(groups) and not self._init_process_group_calls
+        used_scripts_store = bool(groups) and not self._store.uses
         # The thread is not a daemon, because it must finish before the interpreter shuts down.
         freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")
         freeing.start()
@@ -490,32 +444,3 @@ class _Run:
 
 def _is_worth_a_restart(error: BaseException) -> bool:
     return isinstance(error, Exception) and not isinstance(error, ConfigError | NotRestarted)
-
-
-def _is_store_alive(store: object) -> bool:
-    """Return whether the store still works. The interrupter may have cut its connection."""
-    try:
-        # The check of no keys is only a ping. What counts is that it does not raise.
-        return isinstance(store, TCPStore) and store.check([]) is not None
-    except RuntimeError:  # includes torch's DistNetworkError
-        return False
-
-
-def _scripts_traceback(error: BaseException) -> TracebackType | None:
-    """Return the error's traceback without Everstep's frames above the script's function."""
-    trace = error.__traceback__
-    while (
-        trace is not None
-        and trace.tb_next is not None
-        and trace.tb_frame.f_code.co_filename.startswith(OURS)
-    ):
-        trace = trace.tb_next
-    return trace
-
-
-def _describe(error: BaseException) -> str:
-    """Return the error's type, its text and the script's line, for the other ranks."""
-    frames = reversed(traceback.extract_tb(error.__traceback__))
-    where = own_line([(frame.filename, str(frame.lineno)) for frame in frames])
-    text = f"{type(error).__name__}: {error}"[:WHY_CHARS_MAX]
-    return f"{text} at {where}" if where else text

@@ -94,7 +94,7 @@ def cpus_near_gpus(mode: str, environ: Mapping[str, str]) -> tuple[frozenset[int
     logs a warning and returns an empty tuple.
     """
     code = (
-        "from everstep.collectives.torch_private import cpus_near_gpus as near; "
+        "from everstep.collectives.torch_private.numa import cpus_near_gpus as near; "
         f"print(near({mode!r}))"
     )
     command = [sys.executable, "-c", code]

@@ -30,7 +30,7 @@ from everstep.core.failover.letters import Peer
 from everstep.core.types import OrderedSet, host_and_port
 from everstep.lighthouse.listener import BACKLOG, KEEPALIVE_TIMEOUT_S, Connection
 from everstep.link import letters
-from everstep.net.peer_auth import set_tcp_options
+from everstep.net.tcp_options import set_tcp_options
 
 FORCE_LEAD_PATH = "/api/v1/force-lead"
 # A relay sends this before the client's bytes. A door that gets it does not relay the connection

@@ -20,7 +20,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Middleware
 
-from everstep.net.peer_auth import set_tcp_options
+from everstep.net.tcp_options import set_tcp_options
 
 BACKLOG = 4096
 # aiohttp closes a connection that is idle for this long after a response. In addition, `Connection`

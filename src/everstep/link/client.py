@@ -38,7 +38,7 @@ from everstep.link.outage_log import OutageLog
 from everstep.link.retries import STABLE_LINK_S, Backoff, FirstLinkWait, with_doors
 from everstep.link.traffic import Traffic
 from everstep.net import fork_guard
-from everstep.net.peer_auth import set_tcp_options
+from everstep.net.tcp_options import set_tcp_options
 
 # Even just before the overall connect timeout, an attempt gets this long. A shorter one could only
 # time out, and would hide the real error. So the overall timeout may be exceeded by this much.

@@ -24,9 +24,11 @@ from everstep import __version__
 from everstep.core.member.group_messages import RankBeat, ToFollower, ToLeader
 from everstep.core.types import joined
 from everstep.net import fork_guard
+from everstep.net.call import Call, complete
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame, read_exactly, read_message
-from everstep.net.peer_auth import HANDSHAKE_S, Badge, Call, Gate, complete
+from everstep.net.gate import Gate
+from everstep.net.peer_auth import HANDSHAKE_S, Badge
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 PURPOSE = "replica group"

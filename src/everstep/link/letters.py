@@ -32,14 +32,8 @@ from everstep.core.failover.letters import Letter
 from everstep.core.types import OrderedSet, host_and_port
 from everstep.link.dial import describe_error
 from everstep.net import frames
-from everstep.net.peer_auth import (
-    HANDSHAKE_S,
-    MAC_BYTES,
-    NONCE_BYTES,
-    Badge,
-    NotProven,
-    set_tcp_options,
-)
+from everstep.net.peer_auth import HANDSHAKE_S, MAC_BYTES, NONCE_BYTES, Badge, NotProven
+from everstep.net.tcp_options import set_tcp_options
 
 REQUEST = b"GET /voters HTTP/1.1\r\nHost: localhost\r\n\r\n"
 SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"

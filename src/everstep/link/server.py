@@ -28,7 +28,7 @@ from everstep.core.rendezvous.node_messages import FromNode
 from everstep.core.types import OrderedSet, RefusalCode, RemoteProtocolError
 from everstep.link import auth, codec
 from everstep.net import fork_guard
-from everstep.net.peer_auth import set_tcp_options
+from everstep.net.tcp_options import set_tcp_options
 
 SEND_BYTES_MAX = 1 << 20
 # The maximum number of unauthenticated connections. Beyond it the oldest is cut, since a real

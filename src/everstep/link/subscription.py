@@ -33,7 +33,7 @@ from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.link.dial import CONNECT_TIMEOUT_S, LinkTarget, describe_error
 from everstep.link.http_requests import check_that_a_lighthouse_answers, connect, request
 from everstep.net import fork_guard
-from everstep.net.peer_auth import set_tcp_options
+from everstep.net.tcp_options import set_tcp_options
 
 EVENTS_PATH = "/api/v1/events"
 # One line must hold the `resync` event of a very large job.

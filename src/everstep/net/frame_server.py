@@ -1,6 +1,6 @@
 """A server that exchanges *frames* (length-prefixed messages, frames.py) with authenticated peers.
 
-Its *gate* (peer_auth.py) owns the listening socket, and passes on the connections that have
+Its *gate* (gate.py) owns the listening socket, and passes on the connections that have
 completed the handshake.
 
 One thread runs the server. `send` never waits for a peer: it queues what the socket does not take.
@@ -18,7 +18,7 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from everstep.net.frames import IllegalFrame, take_message
-from everstep.net.peer_auth import Gate
+from everstep.net.gate import Gate
 
 # The limit for the partly received frames of all peers together, and for each peer's send queue.
 BUFFERED_BYTES_MAX = 256 * 1024 * 1024

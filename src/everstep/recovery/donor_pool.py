@@ -23,7 +23,7 @@ from everstep.errors import (
     RemoteProtocolError,
     StateMismatch,
 )
-from everstep.net.peer_auth import Call
+from everstep.net.call import Call
 from everstep.recovery.arrival import Arrival
 from everstep.recovery.chunk_plan import ChunkPlan, Work
 from everstep.recovery.manifest import Manifest

@@ -20,8 +20,9 @@ from everstep.errors import (
     RemoteProtocolError,
     StepInterrupted,
 )
+from everstep.net.call import Call, complete
 from everstep.net.fork_guard import guard
-from everstep.net.peer_auth import Badge, Call, NotProven, complete
+from everstep.net.peer_auth import Badge, NotProven
 from everstep.recovery.arrival import Arrival, FetchReport
 from everstep.recovery.donor_pool import POLL_S, Donor, DonorPool
 from everstep.recovery.http_requests import read_chunk, read_digest, request_manifest, request_work

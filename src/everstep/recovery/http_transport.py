@@ -37,8 +37,10 @@ import xxhash
 
 from everstep.core.types import joined
 from everstep.errors import ConfigError
+from everstep.net.call import wait_for
 from everstep.net.fork_guard import guard
-from everstep.net.peer_auth import Badge, Gate, wait_for
+from everstep.net.gate import Gate
+from everstep.net.peer_auth import Badge
 from everstep.recovery.arrival import Arrival
 from everstep.recovery.http_fetch import PURPOSE, Fetch
 from everstep.recovery.manifest import DIGEST_BYTES

@@ -12,11 +12,8 @@ from typing import Any
 
 import torch
 
-from everstep.collectives.torch_private import (
-    flat_parameters,
-    load_module_state,
-    moved_to,
-)
+from everstep.collectives.torch_private.modules import flat_parameters, load_module_state
+from everstep.collectives.torch_private.tensors import moved_to
 from everstep.engine.engine import Engine
 from everstep.engine.inner_parallelism import (
     FlatState,

@@ -18,7 +18,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import torch
 from torch import Tensor
 
-from everstep.collectives.torch_private import make_default_group, name_of_reduction, register_group
+from everstep.collectives.torch_private.group_registry import (
+    make_default_group,
+    name_of_reduction,
+    register_group,
+)
 from everstep.errors import ConfigError
 
 if TYPE_CHECKING:

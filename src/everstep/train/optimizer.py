@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from everstep.collectives.torch_private import untraced
+from everstep.collectives.torch_private.tracing import untraced
 from everstep.compat.releases import run_before_step
 from everstep.engine.buckets import local_part
 from everstep.engine.live_state import Stateful

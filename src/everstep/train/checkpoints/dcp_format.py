@@ -27,7 +27,7 @@ from torch.distributed.checkpoint.metadata import (
 )
 from torch.distributed.checkpoint.planner import ReadItem
 
-from everstep.collectives.torch_private import checkpoint_place
+from everstep.collectives.torch_private.dcp_metadata import checkpoint_place
 from everstep.errors import ConfigError
 from everstep.recovery.manifest import DTYPES, dtype_name
 from everstep.recovery.sharded import is_sharded

@@ -1,0 +1,92 @@
+"""This process's GPU as an NCCL communicator uses it: its streams, and the tensors that it accepts.
+
+nccl_group.py makes its communicator and its stream through a `Gpu`, and learns from it when an
+operation has ended. So its logic can be tested on a machine without a GPU.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from everstep.collectives.torch_private import backends
+from everstep.collectives.torch_private.backends import Store, TorchNccl, TorchWork
+from everstep.errors import ConfigError
+
+_DTYPES = frozenset(
+    {
+        torch.bool,
+        torch.uint8,
+        torch.int8,
+        torch.int32,
+        torch.int64,
+        torch.float16,
+        torch.bfloat16,
+        torch.float32,
+        torch.float64,
+        torch.complex32,
+        torch.complex64,
+        torch.complex128,
+        torch.float8_e4m3fn,
+        torch.float8_e5m2,
+    }
+)
+# torch hands out streams round-robin from a pool of 32 for each priority. Scripts use priority 0
+# and FSDP uses -1, so with -2 we share no stream with them.
+_STREAM_PRIORITY = -2
+
+
+def new_stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device, _STREAM_PRIORITY)  # type: ignore[no-untyped-call]
+
+
+def end_on_gpu(work: TorchWork, stream: torch.cuda.Stream) -> Callable[[], bool]:
+    """Return a function that says whether the GPU has finished `work`.
+
+    torch's `is_completed` cannot tell: after an error it is true while the kernel still runs. So we
+    make `stream` wait for the work, and record a CUDA event behind it. The returned function
+    queries that event. The script does not use `stream`, so the wait holds up none of its work.
+    """
+    with torch.cuda.stream(stream):
+        work.wait()  # blocks that stream, not this thread
+        end: torch.cuda.Event = stream.record_event()
+    return end.query
+
+
+@dataclass(frozen=True, kw_only=True)
+class Gpu:
+    """This process's own GPU, and the functions that use it.
+
+    With `even_alone`, a single member gets a communicator too. Tests without a GPU pass stand-ins
+    for the three functions.
+    """
+
+    device: torch.device
+    even_alone: bool = False
+    new_nccl: Callable[[int, int, float], tuple[TorchNccl, Store]] = backends.new_nccl
+    new_stream: Callable[[torch.device], torch.cuda.Stream] = new_stream
+    end_of: Callable[[TorchWork, torch.cuda.Stream], Callable[[], bool]] = end_on_gpu
+
+
+def check_tensor(tensor: Tensor, device: torch.device) -> None:
+    """Raise ConfigError for what NCCL cannot reduce.
+
+    This cannot be left to torch, whose errors would be mistaken for the loss of a peer. And for a
+    tensor on another GPU, some releases of torch build a second communicator, and hang in doing so.
+    """
+    if tensor.device != device:
+        raise ConfigError(
+            f"this tensor is on {tensor.device}, and the replica groups reduce on {device}: call "
+            "torch.cuda.set_device() before the Manager starts, and keep the model on that GPU"
+        )
+    if tensor.dtype not in _DTYPES:
+        raise ConfigError(
+            f"NCCL cannot reduce {tensor.dtype}: "
+            "convert the tensor, to int32 or float32 for example"
+        )
+    if tensor.layout is not torch.strided or not tensor.is_contiguous():
+        raise ConfigError(
+            "NCCL reduces only dense, contiguous tensors: "
+            "convert this one with .to_dense() or .contiguous()"
+        )

@@ -1,0 +1,52 @@
+"""Reaches the process groups that the script has made itself, mostly for `es.restartable`.
+
+A restartable function makes its own groups in each call. They are aborted and destroyed when the
+call fails (inprocess/). These private names are used:
+
+`_get_default_store`: nothing else returns the store that `init_process_group` has made.
+
+`_world.pg_map`: it lists every process group that the script has made. We abort them, and free
+them on a thread that nobody waits for.
+
+`_world.group_count`: torch names the next group after this counter, so it must be the same on all
+ranks. But torch also counts a group whose creation was interrupted, and only some ranks may have
+begun that group. So we set the counter before each call of a restartable function.
+"""
+
+import torch
+import torch.distributed
+from torch._C._distributed_c10d import Store
+
+
+def default_store() -> Store:
+    """Return the store of the script's own process group, which must be initialized."""
+    return torch.distributed.distributed_c10d._get_default_store()
+
+
+def destroy_process_groups() -> list[object]:
+    """Destroy all process groups that the script has made, and return them.
+
+    Gloo takes up to 40 ms to free them, so drop the returned list on another thread.
+    """
+    world = torch.distributed.distributed_c10d._world
+    groups: list[object] = [*world.pg_map]
+    if torch.distributed.is_initialized():
+        torch.distributed.destroy_process_group()
+    return groups
+
+
+def number_process_groups(first: int) -> None:
+    """Number the script's next process groups from `first` on.
+
+    Use the same numbers on all ranks, and never those of earlier groups. An old store may still be
+    alive, with the addresses that were published under the earlier numbers.
+    """
+    torch.distributed.distributed_c10d._world.group_count = first
+
+
+def abort_nccl_groups() -> None:
+    """End all operations of the script's NCCL groups without a result. Any thread may call this."""
+    for group, (backend, _) in tuple(torch.distributed.distributed_c10d._world.pg_map.items()):
+        # `backend` is a text such as "nccl" or "cpu:gloo,cuda:nccl".
+        if "nccl" in backend:
+            group._get_backend(torch.device("cuda")).abort()

@@ -1,0 +1,60 @@
+"""Reads the stack of the main thread, on which a restartable function runs.
+
+interrupt.py uses it to say where the function hangs, and to see whether it may be interrupted now.
+"""
+
+import sys
+import threading
+from types import CodeType, FrameType
+from typing import NamedTuple
+
+from everstep.core.hangs.stacks import own_line
+
+
+class Position(NamedTuple):
+    """The place in the code where the main thread is."""
+
+    # This is its stack, in faulthandler's format.
+    stack: str
+    # This names the script's own line for a message, such as " at train.py:48". It may be empty.
+    at_line: str
+
+
+class StackEntry(NamedTuple):
+    """One call on the stack. Unlike a frame, it keeps no local variables alive."""
+
+    file: str
+    line: str
+    function: str
+
+
+def main_frame() -> FrameType | None:
+    """Return the main thread's innermost frame. Any thread may call this."""
+    return sys._current_frames().get(threading.main_thread().ident or 0)
+
+
+def main_stack() -> list[StackEntry]:
+    """Return the main thread's calls, innermost first. Any thread may call this."""
+    calls = []
+    frame = main_frame()
+    while frame is not None:
+        code = frame.f_code
+        calls.append(StackEntry(code.co_filename, str(frame.f_lineno), code.co_name))
+        frame = frame.f_back
+    return calls
+
+
+def position_of(calls: list[StackEntry]) -> Position:
+    where = own_line([(file, line) for file, line, _ in calls])
+    stack = "\n".join(f'  File "{file}", line {line} in {name}' for file, line, name in calls)
+    return Position(stack, f" at {where}" if where else "")
+
+
+def is_importing(below: CodeType) -> bool:
+    """Return whether this thread is in an import that began within a call of the code `below`."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code is not below:
+        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
+            return True
+        frame = frame.f_back
+    return False
