@@ -41,7 +41,6 @@ class GroupJoiner:
 
     def __enter__(self) -> "GroupJoiner":
         self._transport.open(Place(host="127.0.0.1"))
-        self._store.start()
         return self
 
     def __exit__(
