@@ -16,6 +16,9 @@ OUT_OF_STEP = (
 STOP_EARLY = ("the_first_process_stops_all",)
 # This is the reason of a step that is none: torch makes an optimizer's state with it.
 NO_STEP = "this step changed no weight"
+# An all-to-all cannot do without the part of a group that dies in it, so that one step aborts.
+ALL_TO_ALL = "samples_are_exchanged_between_all_processes"
+PART_IS_MISSING = "which was to send its part, has failed"
 
 
 def assert_same(one, other):
@@ -24,7 +27,10 @@ def assert_same(one, other):
 
 def check_return(loop, dies_at, folder):
     stayed, returned = kill_and_return(loop, dies_at, folder / str(dies_at))
-    assert [why for why in stayed.aborts if not why.startswith(NO_STEP)] == []
+    aborts = [why for why in stayed.aborts if not why.startswith(NO_STEP)]
+    if loop == ALL_TO_ALL and aborts:
+        assert aborts.pop().endswith(PART_IS_MISSING)
+    assert aborts == []
     if loop in STOP_EARLY:
         # The killed group may come too late. Then it must not train at all.
         assert returned.weights.keys() <= stayed.weights.keys()
