@@ -166,7 +166,7 @@ def test_a_vote_of_any_bytes_is_a_vote_a_lost_peer_or_called_out_of_turn(fuzz: F
         ):
             own = one.open("127.0.0.1")
             taken = threads.submit(accept_proven, peer, "votes", own.secret)
-            about = f"{one.membership.keys}1 to 0 round 0".encode()
+            about = f"{one.membership.key_prefix}1 to 0 round 0".encode()
             call = threads.submit(proven, (own.host, own.port), "votes", about, own.secret)
             one.connect([own, VotePort("127.0.0.1", peer.getsockname()[1], own.secret)])
             with taken.result(DEADLINE_S), call.result(DEADLINE_S) as ahead:

@@ -155,8 +155,10 @@ def test_a_new_communicator_is_built_while_the_old_one_is_still_being_aborted(pa
 def test_a_member_that_takes_the_id_and_never_connects_holds_nobody_up(pair: Pair) -> None:
     (waiting,) = pair.begin_to_configure(2, ranks=(0,))
     absent = pair.membership(2, rank=1)
-    client = connect_store(host_and_port(absent.store), lambda: False, token=b"", keys=absent.keys)
-    client.gather(absent.keys + "nccl", absent.rank, absent.size, b"", DEADLINE_S)
+    client = connect_store(
+        host_and_port(absent.store), lambda: False, token=b"", key_prefix=absent.key_prefix
+    )
+    client.gather(absent.key_prefix + "nccl", absent.rank, absent.size, b"", DEADLINE_S)
     client.close()
     for group in pair.groups:
         group.abort(QuorumId(1, 2))

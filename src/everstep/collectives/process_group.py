@@ -62,7 +62,7 @@ class Membership:
             raise ValueError(f"timeout_s must be positive, not {self.timeout_s}")
 
     @property
-    def keys(self) -> str:
+    def key_prefix(self) -> str:
         """The prefix of all keys that this group uses in the store. It is unique to the quorum."""
         return f"{self.quorum_id}/{self.prefix}/"
 

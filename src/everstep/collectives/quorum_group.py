@@ -176,7 +176,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
             host_and_port(me.store),
             is_aborted=lambda: self.is_condemned,
             token=me.token,
-            keys=me.keys,
+            key_prefix=me.key_prefix,
         )
 
     def _gather(self, key: str, own_value: bytes) -> list[bytes]:
@@ -185,7 +185,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
         client = self._store_client
         self._raise_if_condemned()
         assert client is not None
-        key_prefix = me.keys
+        key_prefix = me.key_prefix
         try:
             return client.gather(key_prefix + key, me.rank, me.size, own_value, me.timeout_s)
         except PeerLost as error:

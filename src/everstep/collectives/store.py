@@ -336,9 +336,9 @@ class StoreClient:
 
 
 def connect_store(
-    address: Address, is_aborted: Callable[[], bool], *, token: bytes = b"", keys: str = ""
+    address: Address, is_aborted: Callable[[], bool], *, token: bytes = b"", key_prefix: str = ""
 ) -> StoreClient:
-    """Connect to the store. The client may use only keys that begin with the prefix `keys`.
+    """Connect to the store. The client may use only keys that begin with `key_prefix`.
 
     Raise StepInterrupted soon after `is_aborted` returns True, and PeerLost if the job has no store
     at that address.
@@ -349,7 +349,7 @@ def connect_store(
             raise StepInterrupted("aborted while connecting to the store")
 
     # The badge is what this side presents in the handshake.
-    badge = Badge(secret=token, purpose=PURPOSE, about=keys.encode())
+    badge = Badge(secret=token, purpose=PURPOSE, about=key_prefix.encode())
     try:
         call = Call(address, badge)
         # `complete` waits for the handshake, and calls `check` every few milliseconds meanwhile.

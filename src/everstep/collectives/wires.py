@@ -316,7 +316,7 @@ class Wires:
 
 
 def _name_of_connection(membership: Membership, caller: int, called: int, round_: int) -> bytes:
-    quorum_prefix = membership.keys
+    quorum_prefix = membership.key_prefix
     return f"{quorum_prefix}{caller} to {called} round {round_}".encode()
 
 

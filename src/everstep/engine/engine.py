@@ -612,7 +612,7 @@ class Engine:
         # After a transfer, the received state is kept for parts that the script registers late.
         # Drop that state now, and raise if a part is still not registered. A group that runs along
         # or sits out gets no error, since it may register the part later.
-        self.live_state.drop_recovered(runs_along=self._gate.sits_out or self.runs_along_now)
+        self.live_state.drop_recovered(may_lack_parts=self._gate.sits_out or self.runs_along_now)
         self._gate.step_made(turn)
         # Warn of a loop like `for step in range(1000)`, if this process began after step 0.
         self.own_count.check_loop(self.known_step(), self.presence)

@@ -149,7 +149,7 @@ class EvaluationPeers:
             raise StepInterrupted("the member is not in the quorum")
         address = host_and_port(self.quorum.members[rank].store)
         return connect_store(
-            address, lambda: self.is_gone(host), token=self._presence.token, keys=_KEY_PREFIX
+            address, lambda: self.is_gone(host), token=self._presence.token, key_prefix=_KEY_PREFIX
         )
 
     def _wait_for_value(self, number: int, client: StoreClient, deadline: float) -> bool:

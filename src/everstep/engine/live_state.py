@@ -282,11 +282,11 @@ class LiveState:
             _, load = self._parts[name]
             load(part)
 
-    def drop_recovered(self, *, runs_along: bool = False) -> None:
+    def drop_recovered(self, *, may_lack_parts: bool = False) -> None:
         """Drop the recovered state. Raises ConfigError if the script has not made all its parts.
 
         The engine calls this before every vote, but only the first call after `load` has work to
-        do. A partial member (`runs_along`) gets no error, because its script has more steps in
+        do. A partial member `may_lack_parts`, because its script has more steps in
         which to make the parts. Those parts then get their state from the donor, at a later vote
         (`CatchUp.check`).
         """
@@ -294,7 +294,7 @@ class LiveState:
         unknown = [name for name in self._recovered if name not in self._parts]
         self._recovered = {}
         self.is_from_checkpoint = False
-        if unknown and not runs_along:
+        if unknown and not may_lack_parts:
             raise ConfigError(
                 f"the others' scripts have registered {unknown}, and this one has not: "
                 "run the same script everywhere"

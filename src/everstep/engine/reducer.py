@@ -298,16 +298,16 @@ class Reducer:
         pass has raised an exception, must still issue the same reductions as the others.
         """
         if self.passes == 0 or self._pass is not None:
-            self.make_pass()
+            self.average_now()
 
-    def make_pass(self) -> None:
+    def average_now(self) -> None:
         """Average the gradients as they are now, and wait for the result."""
         self._reduce_rest()
         self._wait_for_averages()
 
     def end_open_pass(self) -> None:
         if self._pass is not None:
-            self.make_pass()
+            self.average_now()
 
     def parameters(self) -> list[torch.nn.Parameter]:
         return self._parameters

@@ -100,7 +100,7 @@ class Siblings:
                 host_and_port(membership.store),
                 lambda: False,
                 token=membership.token,
-                keys=_KEY_PREFIX,
+                key_prefix=_KEY_PREFIX,
             )
             with contextlib.closing(client):
                 # Send this rank's value. The store replies when it has the values of all ranks.

@@ -46,7 +46,7 @@ class Passes(Protocol):
     def end_open_pass(self) -> None:
         """Reduce the rest of a pass that an exception has cut short, if there is one."""
 
-    def make_pass(self) -> None:
+    def average_now(self) -> None:
         """Average the gradients as they are now, and wait for the result."""
 
 
@@ -193,7 +193,7 @@ class UnevenPasses:
 
     def _make_pass(self, module: Passes, weight: int) -> None:
         self._step.weight = weight
-        module.make_pass()
+        module.average_now()
         self._step.weight = None
 
     def with_current_weight(self, contribution: Contribution) -> Contribution:
