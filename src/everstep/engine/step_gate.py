@@ -22,8 +22,6 @@ from everstep.engine.turns import STEPS_KEPT, Turns
 # A group sits out at most this many steps, in case the end of its iteration is never detected. The
 # number exceeds the longest iteration that turns.py can detect.
 SIT_OUT_STEPS_MAX = STEPS_KEPT
-# `StepGate._first_zero_grad` has this value if the script has made a step before any `zero_grad()`.
-_AFTER_A_STEP = "after a step"
 _SITS_OUT = "this group joins the others when its next iteration begins"
 
 
@@ -34,8 +32,9 @@ class StepGate:
         # These two find out where an iteration of the loop ends.
         self.turns = Turns()
         self.entrances = Entrances()
-        # Where the script first called `zero_grad()`. It is None until then, or _AFTER_A_STEP.
-        self._first_zero_grad: object = None
+        self._has_made_step = False
+        # The line of the script's first `zero_grad()`, if that call came before the first step.
+        self._top_of_loop: tuple[CodeType, int] | None = None
         # The last vote has admitted joiners, who wait for the next step to begin.
         self._are_joiners_waiting = False
         # This group lost its place in the quorum in the last step, and must join again.
@@ -87,9 +86,9 @@ class StepGate:
         began at that `zero_grad()`, a joiner would get the average without the update. So that step
         begins later, with its forward pass at the latest.
         """
-        # If a step came first, `_first_zero_grad` stays _AFTER_A_STEP, which equals no `place`.
-        self._first_zero_grad = self._first_zero_grad or place
-        return self._first_zero_grad == place
+        if self._top_of_loop is None and not self._has_made_step:
+            self._top_of_loop = place
+        return self._top_of_loop == place
 
     def await_entrance(self) -> None:
         """Put the step off until the script's next entrance."""
@@ -130,7 +129,7 @@ class StepGate:
     def step_made(self, turn: str) -> None:
         """Count the step that is about to be decided. `turn` says whose step it is (turns.py)."""
         self.entrances.step_made()
-        self._first_zero_grad = self._first_zero_grad or _AFTER_A_STEP
+        self._has_made_step = True
         self.turns.take(turn)
 
     def sit_step_out(self, known_step: int) -> StepResult:
@@ -141,7 +140,7 @@ class StepGate:
         )
 
     def left_out_in_vote(self) -> None:
-        """Sit out the rest of the iteration. If nothing is left of it, `step_decided` ends that."""
+        """Sit out until `step_decided` finds that the iteration has ended, which may be at once."""
         self._steps_to_sit_out = SIT_OUT_STEPS_MAX
 
     def step_decided(self, decision: StepResult) -> None:

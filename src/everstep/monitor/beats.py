@@ -43,9 +43,9 @@ from everstep.settings.worker_environment import monitor_paths
 # Once NAMES_MAX rows are in use, a thread's further sections share one row, which has this name.
 UNWATCHED = "<not watched>"
 MAIN_THREAD = 0
-# Of the page's ROWS_MAX rows, the first NAMES_MAX are for named sections. The few after them are
-# the UNWATCHED rows, except for the very last, which is a dummy.
-_REAL_ROWS = ROWS_MAX - 1
+# The agent reads all rows but the last, which is a dummy for writes that it must not see. The first
+# NAMES_MAX rows are for named sections, and the remaining visible ones are the UNWATCHED rows.
+_VISIBLE_ROWS = ROWS_MAX - 1
 
 _log = logging.getLogger("everstep.monitor")
 _warned_of: set[str] = set()
@@ -313,7 +313,7 @@ class Beats:
             # row instead if a row is free.
             thread.unwatched_row_start = page.DUMMY_ROW_START
             # The last row that the agent reads is reserved for the main thread, which trains.
-            rows_max = _REAL_ROWS if thread.number == MAIN_THREAD else _REAL_ROWS - 1
+            rows_max = _VISIBLE_ROWS if thread.number == MAIN_THREAD else _VISIBLE_ROWS - 1
             if (number := self._find_free_row(UNWATCHED, rows_max)) is not None:
                 self._fill_row(UNWATCHED, number, thread)
                 thread.unwatched_row_start = row_start(number)

@@ -77,8 +77,8 @@ class Arrival:
         self.expected = expected
         self.report = FetchReport()
         self._in_place = in_place
-        # "Local" means the joiner's own state. These are its regions, as flat bytes. A key has the
-        # paths, dtypes, shapes, strides and offsets of the tensors in the region: its *layout*.
+        # The joiner's own ("local") regions, as flat bytes. The key is a region's *layout*: the
+        # paths, dtypes, shapes, strides and offsets of its tensors.
         self._local_by_layout: dict[TensorsOfRegion, torch.Tensor] = {}
         self._local_paths: set[str] = set()
         # This moves bytes between the host and the GPU. It is None if our state has no GPU tensor.
@@ -263,7 +263,7 @@ class Arrival:
             if local is not None and self._may_overwrite(local, tensors):
                 region = local
             elif self._staging is not None and number in on_gpu and self._are_new(tensors):
-                region = self._staging.allocate(size)
+                region = self._staging.allocate(size)  # None if the GPU is out of memory
             if region is None:
                 region = torch.empty(size, dtype=torch.uint8, device="cpu")
             self._regions.append(region)

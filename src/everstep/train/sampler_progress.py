@@ -10,8 +10,8 @@ Without `global_batch_size` a step has one block for each slot.
 With `global_batch_size` the number of steps must not depend on failures. Suppose that it makes 16
 blocks a step, and one of four groups dies. The step commits with 12 blocks, so 4 blocks are *owed*.
 They are spread evenly over the epoch's end: each of its last four steps takes 17 blocks, of which
-one is an *extra* block. What is owed is only a number of samples. The dead group's own samples are
-drawn in the very next step.
+one is an *extra* block. Owed blocks only make steps larger, and stand for no particular samples.
+The samples that the dead group had drawn do not wait: the very next step draws them first.
 
 Samples that are missing from an epoch's final step are owed in the next epoch. Nothing can make up
 for the job's last step, so the sampler's `check` lets it commit only if no blocks are missing.

@@ -230,7 +230,7 @@ class Pace:
 def _median_rate(graph: list[tuple[_Point, float]]) -> float | None:
     """Return the median steps per second, over the graph's points with the most groups.
 
-    Otherwise a job that lacked groups for most of its time would seem to go at its usual pace.
+    Points with fewer groups are left out, so that a long shortage does not set the usual pace.
     """
     stepping = [(point.groups, rate) for point, rate in graph if rate > 0]
     if len(stepping) < POINTS_MIN:

@@ -568,6 +568,7 @@ class Replica(ReplicaState):
             self.quorum, self.partial, ends_iteration=ballot.ends_iteration
         )
         self._change_phase(Transition.VOTE_CAST)
+        # The ballot says whether a group that has not joined yet wants to read this group's state.
         self.is_state_requested = ballot.is_asked
         weights = None if self.is_partial else ballot.weights
         standing = standing_to_send(ballot, is_partial=self.is_partial) if self.partial else None
@@ -670,7 +671,8 @@ class Replica(ReplicaState):
             fields = {"quorum": name, "steps": steps}
             out.append(JoinedWithinIteration("joined within an iteration", fields, steps=steps))
         assert self.quorum is not None
-        # `partial` and `lets_in` depend on the old quorum, but `_enter` resets both fields.
+        # `partial` and `lets_in` are computed before `_enter`, since they depend on the old quorum.
+        # They are stored after `_enter`, which resets both fields.
         partial: dict[int, Standing] = {}
         if self.runs_along:
             partial = expected_standings(proposal, set(self.whole_members), self.min_replicas)

@@ -69,10 +69,11 @@ class BarrierEnded(msgspec.Struct, frozen=True, array_like=True, tag="settled"):
 
 
 class StateRecovered(msgspec.Struct, frozen=True, array_like=True, tag="recovered"):
-    """The whole state is fetched, verified and applied.
+    """This rank of a joiner has fetched and verified the state that it needs.
 
-    In a group of several ranks it is applied later, by the move Apply. A group that runs along has
-    only fetched what its script needs to begin.
+    A group that runs along needs only enough for its script to begin. Any other needs all of it.
+
+    A group of one rank has applied the state too. A larger group does so later, by the move Apply.
     """
 
     quorum_id: QuorumId
