@@ -235,6 +235,7 @@ class Evaluation:
                 # to agree on that.
                 break
             # The source has died before all had its buffers. The next member takes its place.
+            # The exchanges then repeat, so they need new keys in the members' stores.
             peers.use_new_keys()
         return shares
 
@@ -285,9 +286,9 @@ class Evaluation:
             timeout_s = min(timeout_s, LISTENER_TIMEOUT_S * 2**self.times_stepped_aside)
         deadline = time.monotonic() + timeout_s
         have_begun = self._peers.exchange("begun", b"", range(self._peers.share_count), timeout_s)
-        # An all-gather fails if one side disconnects before the other comes, and it stays failed.
-        # The others send "begun" and disconnect without waiting. So if they began before this
-        # listener came, `exchange` returns at once, without a value.
+        # The others send "begun" and disconnect without waiting. If they did so before this
+        # listener came, `exchange` fails at once, and returns no value. So a return before the
+        # deadline also counts as a beginning.
         may_have_begun_earlier = time.monotonic() < deadline
         if have_begun or may_have_begun_earlier:
             return True

@@ -25,7 +25,7 @@ class Evaluator:
     def __init__(
         self, comparison: Comparison, main_rank: MainRank, settle: Callable[[], None]
     ) -> None:
-        """`comparison` is asked for the script's modules, and `main_rank` who made the last step.
+        """`comparison` has the script's modules. `main_rank` knows who made the last step.
 
         `settle` makes this member enter the new quorum after a failure.
         """
@@ -66,8 +66,9 @@ class Evaluator:
     ) -> tuple[torch.Tensor, bool | None]:
         """Return the sum of `measure(batch)` over all batches, and `Evaluation.is_first_survivor`.
 
-        `copies` connects the ranks of this group, if each holds the whole model. With
-        `runs_modules`, all groups use the lowest-ranked group's module buffers in the call.
+        `copies` connects the ranks of this group, if each holds the whole model. `known_step` is
+        the job's last committed step, as far as this group knows. With `runs_modules`, all groups
+        use the lowest-ranked group's module buffers in the call.
         """
         siblings = None if copies is None else copies.siblings
         # The others do not expect a group that has missed the last step and has joined again. Such

@@ -5,7 +5,8 @@ differ, the state machine asks for the move Compare, and the Stepper calls this 
 The members first take over the settings of the oldest group. If the weights differ too,
 comparison.py finds out whose they are, and this file acts on its verdict.
 
-Partial members, which still copy the state (running_along.py), are left out of the comparison.
+Partial members, which still copy the state (running_along.py), run this code too. But their own
+settings and weights are not compared.
 """
 
 from collections.abc import Callable
@@ -44,7 +45,7 @@ class UnequalDigests:
         group, whole = self._along.without_partial_members(quorum)
         members = whole.member_ids
         self._take_over_settings(quorum)
-        # Perhaps only the settings differed. So compare the weights' digests once more, alone.
+        # Perhaps only the settings differed. So compare again, this time only the weights.
         if are_equal(*group.least("the weights", extremes(weights_digest()))):
             self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
             return
@@ -62,6 +63,7 @@ class UnequalDigests:
         elif has_no_majority:
             difference = Difference.NO_MAJORITY
         elif group.rank in finding.differing and not self._along.is_partial:
+            # A partial member is exempt, since its `group.rank` is borrowed from a whole member.
             difference = Difference.HERE
         # If some groups differ from a majority, only those groups tell the lighthouse of it. The
         # majority passes no text, and so its machines send nothing.

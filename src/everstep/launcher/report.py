@@ -220,7 +220,7 @@ def failure_table(name: str, failures: Sequence[Failure]) -> str:
             *(others or ["  <NO_OTHER_FAILURES>"]),
             "-" * TABLE_WIDTH,
             "Root Cause (first observed failure):",
-            _table_entry(failures.index(first), first, root=None),
+            _table_entry(failures.index(first), first, root=first),
             "=" * TABLE_WIDTH,
         ]
     )
@@ -236,18 +236,19 @@ def copy_error_file(failure: Failure, target: str) -> None:
             shutil.copyfile(failure.files.error_file, target)
 
 
-def _table_entry(number: int, failure: Failure, root: Failure | None) -> str:
-    """Return one entry of the table. `root` is the root cause, or None for the root's own entry."""
+def _table_entry(number: int, failure: Failure, root: Failure) -> str:
+    """Return the table's entry for `failure`. `root` is the root cause among all failures."""
+    is_root = failure is root
     status = failure.status
     # As in torchrun's table, a death by signal N is shown as the exit code -N.
     code = -status.signal if status.signal is not None else status.code
     shown_code = NOT_AVAILABLE if code is None else code
     # Only the root cause has its traceback here, and only if the console has not shown it.
     stack = ""
-    if root is None and failure.raised is not None and not failure.files.is_shown:
+    if is_root and failure.raised is not None and not failure.files.is_shown:
         stack = failure.raised.stack.strip()
     fields = {
-        "cause": "the same" if root is not None and failure.cause == root.cause else failure.cause,
+        "cause": "the same" if not is_root and failure.cause == root.cause else failure.cause,
         "time": datetime.datetime.fromtimestamp(int(failure.began_at)).isoformat(sep="_"),
         "host": socket.gethostname(),
         "group": failure.group,

@@ -59,7 +59,10 @@ class Badge:
     about: bytes = b""
 
     def prove(self, side: bytes, about: bytes, *nonces: bytes) -> bytes:
-        """Return the MAC that `side`, which is CALLER or LISTENER, sends in the handshake."""
+        """Return the MAC that `side`, which is CALLER or LISTENER, sends in the handshake.
+
+        Both sides pass the caller's `about`. The listener takes it from the hello.
+        """
         return sign(self.secret, side, self.purpose.encode(), about, *nonces)
 
 

@@ -91,7 +91,7 @@ class ShardedLoader(Generic[Shard]):
 
         self._slot = 0
         self._slots = 1
-        # How many of the current step's batches this group takes.
+        # How many of the current step's batches this rank takes.
         self._local_batches = 1
         # The shards, at most two, that this group may read in the step. It is None between steps.
         self._path: list[int] | None = None
@@ -369,7 +369,7 @@ class ShardedLoader(Generic[Shard]):
             self._draw()
         # An open shard keeps its uncommitted batches, so a batch drawn again is the same object.
         if self._latest_batch[0] is not held_by_script[0]:
-            # This group's path or share has changed, so the script's batches are not of that step.
+            # This group's path or share has changed, so the next step has other batches.
             self._rewind()
 
     def _rewind(self) -> None:

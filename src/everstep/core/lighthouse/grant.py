@@ -43,7 +43,8 @@ def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) ->
     # members have finished the training (ending.py).
     relieved = tuple(m for m in state.ending.relieved_in(old) if m in kept)
     for member in left_out:
-        if member not in state.departed:
+        has_said_goodbye = member in state.departed
+        if not has_said_goodbye:
             state.ending.note_left_out(member, causes.get(member))
         state.departed.pop(member, None)
         state.leaving.discard(member)

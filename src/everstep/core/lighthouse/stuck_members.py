@@ -39,7 +39,7 @@ class StuckMembers:
         return self._roster.send(Probe(), self._progress.ask(now))
 
     def next_deadline(self) -> float | None:
-        """Return when to call `probe`. Neither is called while a failure round is open."""
+        """Return when to call `probe`. The lighthouse does not probe during a failure round."""
         return self._progress.next_deadline()
 
     def judge(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:

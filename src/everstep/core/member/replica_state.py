@@ -140,10 +140,9 @@ class ReplicaState:
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # A commit needs every member's vote, and a member without state has usually never voted.
-        # So if it reports no state, the lighthouse concludes that its quorum has committed no step.
-        # That may be wrong if it has run along (P1), or has dropped weights that differed. In those
-        # cases this flag is set, and is sent as `Report.has_dropped`.
+        # It reports no state, but may have voted: it has run along (P1), or has dropped weights
+        # that differed. This is sent as `Report.has_dropped`. Otherwise the lighthouse would
+        # conclude that this member has never voted, and so that its quorum has committed no step.
         self.may_have_voted_without_state = False
 
         self._init_end()
