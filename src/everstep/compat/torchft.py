@@ -231,8 +231,8 @@ class DiLoCo(_CountsSteps):
         # fragments, so all must have the same settings.
         outer = outer_optimizer if isinstance(outer_optimizer, list) else [outer_optimizer]
         have_same_settings = all(_settings_of(each) == _settings_of(outer[0]) for each in outer)
-        has_several_groups = any(len(each.param_groups) > 1 for each in outer)
-        if not have_same_settings or has_several_groups:
+        has_several_param_groups = any(len(each.param_groups) > 1 for each in outer)
+        if not have_same_settings or has_several_param_groups:
             raise ConfigError(
                 "Everstep's DiLoCo has one outer optimizer, "
                 "with the same settings for all parameters"

@@ -350,8 +350,8 @@ class Grant(msgspec.Struct, frozen=True, tag="grant"):
     # The highest attempt among the survivors that are at `step`.
     attempt: int
     action: Action
-    # These survivors have rejoined after a failure, and all members that started before them have
-    # finished the job. So they vote on no further step (core/lighthouse/ending.py).
+    # The survivors that vote on no further step. Each has rejoined after a failure, and all members
+    # that started before it have finished the job (core/lighthouse/ending.py).
     relieved: tuple[MemberId, ...] = ()
 
 

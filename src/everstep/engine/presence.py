@@ -448,9 +448,9 @@ class Presence:
     def on_message(self, message: ToMember) -> None:
         assert self._driver is not None
         if isinstance(message, Notice) and self.replica.member in message.victims:
-            # The lighthouse may evict this member, perhaps because it looks stuck. But the script
-            # may only be busy in an `except` or `finally` inside the Manager's block. If it is,
-            # record that exception, so that the agent gives the script time to clean up.
+            # The lighthouse may evict this member, perhaps because it looks stuck. A script also
+            # looks stuck while it handles an exception in a slow `except` or `finally`. Record such
+            # an exception, so that the agent gives the script time to clean up.
             error = handled_error()
             if error is not None:
                 write_error(error, error.__traceback__)

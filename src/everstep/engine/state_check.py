@@ -55,8 +55,8 @@ def differing_parts(
     `was_exact` says that the state equalled the donor's in every part when it was last compared.
     `new_parts` are those that the script has registered since it entered the quorum.
     """
-    # Suppose that the state was exact, and this check has replaced no weight. A plain value
-    # that differs now is then assumed to be this group's own, and is left alone.
+    # If the state was exact and this check has replaced no weight, the joiner has kept up with the
+    # donor. A plain value that differs now is then assumed to differ between groups on purpose.
     keeps_own_values = was_exact and not pieces.repairs
     differing = []
     for name in own_state:

@@ -12,7 +12,8 @@ import math
 from everstep.recovery.pieces import ChunkName, Pieces
 
 # Sweeps are repeated only while they make progress: the last one must have fetched more than one
-# chunk, but less than this fraction of what the one before it fetched. The check fetches the rest.
+# chunk, but less than this fraction of what the one before it fetched. After the last sweep, the
+# members wait while the joiner fetches what still differs (state_check.py).
 SWEEP_SHRINK_FACTOR = 0.75
 # A sweep is given up if no chunk arrives or is found equal in this many steps in a row.
 IDLE_STEPS_MAX = 10

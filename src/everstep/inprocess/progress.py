@@ -11,7 +11,7 @@ from everstep.monitor.beats import here
 from everstep.monitor.page import W_BEAT
 
 CHECKS_PER_HANG_TIMEOUT = 20
-# The checks must not be rarer than this, because the agent may report a hang at any time.
+# Each check also reads whether the agent has reported a hang, so checks are never rarer than this.
 CHECK_INTERVAL_MAX_S = 1.0
 # A rank that waits in a collective gets this multiple of the hang timeout. That way the rank that
 # holds up the collective times out first, and is reported as the one that hangs.
@@ -29,7 +29,7 @@ class Progress:
         self._call_began_at = self._last_ran_python_at = time.monotonic()
 
     def note_python_ran(self) -> None:
-        """Call this in a signal's handler. That it runs proves that the main thread runs Python."""
+        """Call this in a signal's handler, which runs only when the main thread runs Python."""
         self._last_ran_python_at = time.monotonic()
 
     def last_at(self) -> float:

@@ -201,7 +201,8 @@ class Jobs:
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
                 )
-            # To drain a missed group, such as one that the job waits for, is to give it up.
+            # A *missed* group is one that the job waits for, or one outside the quorum that may
+            # hold state. To drain it is to give it up.
             case "drain" if job.machine.is_missed(name, time.monotonic()):
                 job.receive(DrainGroup(name))
                 answer = f"group {name} is given up: the job does not wait for it any more"

@@ -64,16 +64,13 @@ def request(
 
 def check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: str) -> None:
     """Raise ConfigError if the response cannot have come from a lighthouse's API."""
+    # A lighthouse accepts the HTTP methods that its clients use.
+    if response.status in (http.client.METHOD_NOT_ALLOWED, http.client.NOT_IMPLEMENTED):
+        raise ConfigError(not_a_lighthouse_message(url))
+    # The API never answers with the type text/html: even /api/v1/report is text/plain.
     is_web_page = response.headers.get_content_type() == "text/html"
-    # The API never answers with the type text/html: even /api/v1/report is text/plain. But a web
-    # page with a 5xx status proves nothing, since it may come from a proxy whose lighthouse is
-    # temporarily down.
-    is_ok_or_not_found = response.status in (http.client.OK, http.client.NOT_FOUND)
-    has_no_such_method = response.status in (
-        http.client.METHOD_NOT_ALLOWED,
-        http.client.NOT_IMPLEMENTED,
-    )
-    if (is_web_page and is_ok_or_not_found) or has_no_such_method:
+    # A web page with another status, such as 502, may come from a proxy whose lighthouse is down.
+    if is_web_page and response.status in (http.client.OK, http.client.NOT_FOUND):
         raise ConfigError(not_a_lighthouse_message(url))
 
 

@@ -81,7 +81,8 @@ class MembersGroup(torch.distributed.ProcessGroup):
                 "cannot stand for all processes: start each process as a replica group of its own"
             )
         if torch.distributed.group.WORLD is not self:
-            self._engine.at_end.callback(make_default_group(self))
+            restore_previous_default = make_default_group(self)
+            self._engine.at_end.callback(restore_previous_default)
 
     # torch's C++ side calls them by these names.
     getSize = size  # noqa: N815

@@ -76,9 +76,9 @@ class RankBlocks:
         slot = groups.index(me) * share.total + share.number
         slots = len(groups) * share.total
         have_slots_changed = (slot, slots) != (self._slot, self._slots)
-        # When the slots change, blocks that are reduced but not committed are drawn again. Such
-        # blocks stay in `used` if a GradScaler skips a step, since `step_decided` is not called.
-        # They would commit with the next step, but a member that has just joined has none.
+        # If a GradScaler skips a step, `step_decided` is not called. The reduced blocks stay in
+        # `used`, and normally commit with the next step. But if the slots change they are drawn
+        # again, so that this rank is not ahead of a member that has just joined.
         if self._reduced_blocks and have_slots_changed:
             self.used.clear()
             self._reduced_blocks = 0
@@ -129,8 +129,9 @@ class RankBlocks:
             step_blocks = blocks + extra * self.share.total
             return max(1, blocks_for_slot(slot, slots, step_blocks))
 
-        # The owed blocks are spread over the steps. If 7 are owed for each rank of a group and 5
-        # steps are left, every step takes 1 extra block for each rank, and 2 steps take one more.
+        # With `global_batch_size`, the blocks that a step lacked after a failure are *owed*, and
+        # the remaining steps make up for them. If 7 are owed for each rank of a group and 5 steps
+        # are left, every step takes 1 extra block for each rank, and 2 steps take one more.
         extra, larger_steps = divmod(self._progress.owed_blocks_per_rank(self.share), steps)
         smaller_steps = steps - larger_steps
         return smaller_steps * batches_in_step(extra) + larger_steps * batches_in_step(extra + 1)

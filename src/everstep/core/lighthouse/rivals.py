@@ -102,15 +102,19 @@ class Rivals:
         kept = chosen.branch if chosen is not None else state.served
         assert kept is not None
         for stranger in state.strangers.values():
+            # Neither an ancestor nor a descendant of the kept state is marked here.
             if not kept.continues(stranger.branch) and not stranger.branch.continues(kept):
                 # The stranger may enter a proposed quorum before its next Hello. So its branch is
                 # marked up to the newest quorum that it has heard of.
                 newest = stranger.hello.report.newest or stranger.branch.newest
                 state.mark_obsolete(msgspec.structs.replace(stranger.branch, newest=newest))
         out: list[Effect] = [Log("state chosen", {"group": group, "history": kept.history})]
+        # Remember only the strangers that hold the kept state or an ancestor of it. The others are
+        # judged again at their next Hello.
         state.strangers = {n: s for n, s in state.strangers.items() if kept.continues(s.branch)}
         state.missed.clear()
         if chosen is None:
             return [state.persist(), *out]
+        # The served state is given up. `issued` is its branch, including the proposed quorums.
         state.mark_obsolete(state.issued)
         return out + strangers_quorum.adopt_branch(state, kept, now)

@@ -129,6 +129,8 @@ def _why(record: GroupRecord, job: Job) -> str:
         case GroupState.FAILED | GroupState.RESTARTING | GroupState.SILENT:
             return record.failure or record.why
         case GroupState.WAITING:
+            # `choice` asks the operator which rival state to keep, and `waits` says what the job
+            # waits for. Each is "" if it does not apply.
             return job["choice"] or job["waits"] or "it is ready"
         case GroupState.RIVAL:
             return f"it trains apart from the others: {job['choice']}"

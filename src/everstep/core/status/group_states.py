@@ -34,6 +34,7 @@ def known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, Grou
         if name in chronicle.groups and name not in missed:
             states[name] = _state_by_agents(report, chronicle.groups[name].state)
     for row in job["strangers"]:
+        # `job["choice"]` is "" unless the operator has to choose between rival training states.
         is_rival = job["choice"] and row.get("is_training")
         states[row["group"]] = GroupState.RIVAL if is_rival else GroupState.WAITING
     for name, row in present.items():
