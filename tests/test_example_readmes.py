@@ -73,7 +73,8 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, list
     assert lighthouse == "everstep lighthouse\n"
     assert second.endswith("--fail leave\n")
     shells: dict[str, list[Shell]] = {}
-    with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
+    # All these processes import torch at once, so a job's groups may start far apart.
+    with Lighthouse.in_thread(LighthouseSettings(port=0, join_timeout_s=DEADLINE_S)) as running:
         try:
             for how, proactive in (
                 ("leave", "1"),
