@@ -84,6 +84,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             )
         started_at = time.monotonic()
         group = self._new_group(membership)
+        # Gloo's build sends our payload to the other members, and collects all in `payloads`.
         group.payloads = [payload]
         with self._lock:
             self._check_may_build(membership.quorum_id)

@@ -210,10 +210,9 @@ class Engine:
     def end(self, error: BaseException | None, *, has_finished: bool = False) -> None:
         """Leave the job. `error` is the exception that ends the script, if one does.
 
-        `has_finished` is True if the training is complete. A group that has *returned* (rejoined
-        after a failure) may train past that point, since a loop over `range(1000)` restarts with
-        its process. So the lighthouse ends such a group once the older groups have finished
-        (core/lighthouse/ending.py).
+        `has_finished` tells the lighthouse that the training is complete. Once the older groups
+        have all said so, the lighthouse ends the groups that have *returned* (rejoined after a
+        failure). Those could otherwise train past the job's end (core/lighthouse/ending.py).
         """
         self._last_step = self.known_step()
         if self._optimizer_hook is not None:
@@ -642,8 +641,8 @@ class Engine:
             # (stepper.py). The ranks of a larger group could notice the mismatch at different
             # times, so they turn optional reductions off in advance.
             self.stepper.makes_optional = False
-        is_first = self._main_rank.step_committed(presence, tuple(decision.contributions))
-        checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first)
+        is_first_group = self._main_rank.step_committed(presence, tuple(decision.contributions))
+        checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first_group)
         all_groups = max(decision.participants, self.announced_groups)
         self.times.step_committed(
             share=decision.participants / all_groups, groups=decision.participants
@@ -713,7 +712,7 @@ class Engine:
         With `runs_modules`, all groups use the lowest-ranked group's module buffers in the call.
         """
         total, is_first_survivor = self._evaluator.run(
-            self._evaluator.next_name(self.current_step),
+            self._evaluator.next_name(self.current_step),  # `next_name` calls this method
             batches,
             measure,
             copies=self.holdings.copies_of_all(),

@@ -210,12 +210,12 @@ class _Staging:
         if earlier is not None:
             # Count each tensor's changed words, without a loop. Suppose that two tensors have 2 and
             # 4 words, and that the changed ones are [0, 0, 1, 0, 1, 0]. The running count is then
-            # [0, 0, 1, 1, 2, 2]. At the tensors' last words it is [0, 2], and each tensor's own
-            # count is its total minus that of the tensor before it.
+            # [0, 0, 1, 1, 2, 2]. At the tensors' last words it is [0, 2]. The increase from one
+            # last word to the next is the number of changed words in a tensor.
             running_count = (self.words != self.words_of(earlier)).cumsum(0)
             last_words = self._word_counts.cumsum(0) - 1
-            totals = running_count[last_words]
-            changed_per_tensor = totals.diff(prepend=totals.new_zeros(1))
+            at_last_words = running_count[last_words]
+            changed_per_tensor = at_last_words.diff(prepend=at_last_words.new_zeros(1))
             is_taken &= changed_per_tensor == 0
         takes_word = is_taken.repeat_interleave(self._word_counts, output_size=len(self.words))
         torch.where(takes_word, self.words_of(snapshot), self.words, out=self.words)

@@ -52,7 +52,11 @@ _torchtitan: Any = _import_trainer()
 
 
 class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # untyped base
-    """Overrides methods of the configuration's own trainer. `over_groups` combines the two."""
+    """A mixin that overrides methods of a torchtitan trainer.
+
+    `over_groups` (torchtitan.py) derives a class from this mixin and from the trainer class that
+    the user's configuration belongs to.
+    """
 
     # Whether this is the first group, which writes checkpoints and logs for all.
     is_first = False

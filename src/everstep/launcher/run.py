@@ -67,35 +67,46 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         settings = dataclasses.replace(settings, meeting=access.meeting)
         if settings.has_automatic_groups:
             why = "--replica-groups auto"
-        else:
-            # Run a plain world, or the groups that the command line names.
-            if settings.replica_groups:
-                log_which_node_is_needed(settings)
-            if settings.replica_groups and access.hosted is not None:
-                with automatic_groups.leaving_on_signals(settings):
-                    lighthouse = url_for_named_groups(settings, lighthouse, access.hosted)
-            code = _run_agent(settings, budget, lighthouse, notifier)
-            # A code of None means that the script has asked for replica groups.
-            if code is not None:
-                return code
-            why = (
-                "this script trains copies of one model, so its workers start again with "
-                "--replica-groups auto"
-            )
-        # The option or the script has asked for automatic groups.
-        log.info("%s: %s", why, automatic_groups.described(settings))
-        if automatic_groups.has_several_nodes(settings):
+            return _run_automatic_groups(settings, budget, lighthouse, access, notifier, why)
+        # Run a plain world, or the groups that the command line names.
+        if settings.replica_groups:
             log_which_node_is_needed(settings)
-            access.regroup()
-            notifier.follow(link_target(settings, access.url))
-            code = _run_as_group(settings, budget, access, notifier)
-            if code == CODE_OK and access.hosted is not None:
-                wait_for_other_nodes(access.hosted)
-        else:
-            worker_groups = automatic_groups.groups_of_workers(settings)
-            code = _run_agent(worker_groups, budget, lighthouse, notifier)
-        assert code is not None, "only a world is regrouped"
-        return code
+        if settings.replica_groups and access.hosted is not None:
+            with automatic_groups.leaving_on_signals(settings):
+                lighthouse = url_for_named_groups(settings, lighthouse, access.hosted)
+        code = _run_agent(settings, budget, lighthouse, notifier)
+        if code is not None:
+            return code
+        # A code of None means that the script has asked for replica groups.
+        why = (
+            "this script trains copies of one model, so its workers start again with "
+            "--replica-groups auto"
+        )
+        return _run_automatic_groups(settings, budget, lighthouse, access, notifier, why)
+
+
+def _run_automatic_groups(
+    settings: JobSettings,
+    budget: BudgetPolicy | None,
+    lighthouse: str,
+    access: Access,
+    notifier: Notifier,
+    why: str,
+) -> int:
+    """Log `why` the job has automatic groups, run those of this node, and return the exit code."""
+    log.info("%s: %s", why, automatic_groups.described(settings))
+    if automatic_groups.has_several_nodes(settings):
+        log_which_node_is_needed(settings)
+        access.regroup()
+        notifier.follow(link_target(settings, access.url))
+        code = _run_as_group(settings, budget, access, notifier)
+        if code == CODE_OK and access.hosted is not None:
+            wait_for_other_nodes(access.hosted)
+    else:
+        worker_groups = automatic_groups.groups_of_workers(settings)
+        code = _run_agent(worker_groups, budget, lighthouse, notifier)
+    assert code is not None, "only a world is regrouped"
+    return code
 
 
 def _run_as_group(

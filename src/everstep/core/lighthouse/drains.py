@@ -117,7 +117,10 @@ class Drains:
         return [event, *(self._proposer.propose(now) or [state.persist()])]
 
     def _cut_wait_short(self, now: float) -> list[Effect]:
-        """End a leaver's wait, because the job is being stopped or its node is being preempted."""
+        """End a leaver's wait, because a repeated request asks it to leave without waiting.
+
+        For example, the operator stops the job, or the leaver asks because its node is preempted.
+        """
         awaits_successor = self._proposer.handover.successor_deadline is not None
         # A leaver may also wait for joiners. Only a stop of the job ends that wait.
         if awaits_successor or self._proposer.is_stopped:

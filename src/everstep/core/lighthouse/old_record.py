@@ -4,6 +4,9 @@ The *record* is what the journal keeps of a job. After a restart it may be an ol
 process then names quorums that the record has never issued. strangers.py calls these functions for
 each Hello that it judges.
 
+Each record has an id. `state.lighthouse` is the id of this record, and `hello.lighthouse` is the id
+of the record under which the process was last welcomed.
+
 A *branch* is the sequence of quorums that led to a training state (core/branches.py), and `served`
 is the branch of the current quorum. A group is *missed* if the job waits for it, because it may
 hold state.

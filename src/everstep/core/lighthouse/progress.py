@@ -78,9 +78,8 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: OrderedSet[MemberId] = OrderedSet()
-        # The members whose waiting proves that the training is not over (see `limit_of`). The wait
-        # of a restarted group proves nothing if its loop counts from 0 again (`may_overrun`): that
-        # group may be waiting in a step after the job's last.
+        # The waiting members, except restarted groups whose loop may run past the job's last step
+        # (`may_overrun`). `limit_of` explains why that matters.
         self._waiting_before_end: OrderedSet[MemberId] = OrderedSet()
         self._last_wait_began_at = 0.0
         # How long each member's last transfer of the state from other members took.

@@ -36,7 +36,7 @@ INCIDENTS_MAX = 30
 STALLED_S = 10.0
 STALLED_FACTOR = 10.0
 
-# This is one of the `jobs` in /api/v1/status, or a row of it.
+# This is one of the `jobs` in /api/v1/status.
 Job = Mapping[str, Any]
 
 
@@ -118,9 +118,9 @@ def _goodput_entries(job_time: JobTime, until: float) -> dict[str, object]:
     }
 
 
-def _pace_of(job: Job) -> Job:
+def _pace_of(job: Job) -> Mapping[str, Any]:
     """Return the pace that members report or, for a script without a Manager, that agents see."""
-    seen_by_agents: Job | None = job.get("agents", {}).get("pace")
+    seen_by_agents: Mapping[str, Any] | None = job.get("agents", {}).get("pace")
     members_report_it = job["pace"]["step_s_ago"] is not None
     return job["pace"] if members_report_it or seen_by_agents is None else seen_by_agents
 

@@ -18,20 +18,20 @@ class Schedule:
     def __init__(self, *, every_steps: int | None, every_s: float | None) -> None:
         self._every_steps = every_steps
         self._every_s = every_s
-        # When the last checkpoint was due, whoever wrote it.
-        self._last_due_at = time.monotonic()
+        # When the last scheduled checkpoint was taken, by whichever group.
+        self._interval_began_at = time.monotonic()
         # Since when a checkpoint has been due, or None while no checkpoint is due. A checkpoint
         # stays due over several steps if the previous save still runs.
         self._overdue_since: float | None = None
 
     @property
     def since_due_s(self) -> float:
-        """The seconds since the last checkpoint was due."""
-        return time.monotonic() - self._last_due_at
+        """The seconds since the last scheduled checkpoint was taken."""
+        return time.monotonic() - self._interval_began_at
 
     def take_over(self, since_due_s: float) -> None:
         """Continue the schedule of the group or checkpoint whose state this group has loaded."""
-        self._last_due_at = time.monotonic() - since_due_s
+        self._interval_began_at = time.monotonic() - since_due_s
 
     def is_due(self, step: int, latest_save: BackgroundSave | None) -> bool:
         """Return whether a save should begin after this committed step."""
@@ -51,4 +51,4 @@ class Schedule:
     def begin_interval(self) -> None:
         """Note that the checkpoint that was due is taken now, by whichever group."""
         self._overdue_since = None
-        self._last_due_at = time.monotonic()
+        self._interval_began_at = time.monotonic()
