@@ -197,7 +197,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         That takes up to 20 ms, during which the GIL is released. A stuck operation makes it longer.
         """
         self.condemn()
-        # If there is a timer, the group has been cut already.
+        # Only `cut` starts `linger_timer`, which closes the severed connections after a moment.
         if self._sockets.linger_timer is None:
             self.cut(is_idle=not self._pending)
         # Wait for the operations with the base class's `drain`, because `self.drain` would stop

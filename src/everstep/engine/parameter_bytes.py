@@ -1,7 +1,7 @@
 """Gives access to the bytes that this rank holds of a parameter, in the order of their memory.
 
-A parameter may be sharded over ranks, be without values, or have gaps in its memory. The code that
-compares, levels or lends weights uses these functions, so that it need not tell those cases apart.
+A parameter may be sharded over ranks, be without values, or have gaps in its memory. With these
+functions, a caller need not tell those cases apart.
 """
 
 import torch

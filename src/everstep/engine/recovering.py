@@ -104,11 +104,13 @@ class Recovery:
         if claim.lineage is not None:
             self.held.ensure(claim.lineage)
             if not self.held.confirm_start_step(claim.lineage):
+                # The loaded checkpoint is of another step. The machine will make a new claim.
                 return
         with presence.changed:
             rank = presence.replica.rank
             round_ = presence.replica.round
         if rank is None:
+            # This member is no longer in the quorum.
             return
         group = presence.group
         if self.transfers.quorum is not None and round_ != self._round:
@@ -138,6 +140,7 @@ class Recovery:
         check_same_setup(claims, rank)
         self._tell_checkpoints(quorum, claims)
         self.transfers.enter(quorum, rank, claims)
+        # All members must warm up or none, and a member of release 0.2 never does.
         if all(each.warms_up for each in claims):
             group.warm_up()
         # Some members' scripts may have received more of this step's results than others.

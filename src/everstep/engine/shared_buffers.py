@@ -192,14 +192,20 @@ class SharedBuffers:
             self._prepare_without_broadcast()
         elif received:
             self._step.has_sent = True
-            # After a rollout, skip the small buffers, so that they keep the rollout's changes. They
-            # got the kept values before the rollout. Other buffers may have no kept values (see
-            # `before_vote`), so they need this broadcast.
-            skipped_places = self._small.places if self._follows_rollout else ()
-            self.all.write(received[-1], skipped={place.name for place in skipped_places})
-            if self._kept is not None:
-                # The kept values are older than those just written, so they must not be applied.
-                self._kept.is_applied = True
+            self._write_broadcast(received[-1])
+
+    def _write_broadcast(self, snapshot: torch.Tensor) -> None:
+        """Write a broadcast's values into the module.
+
+        After a rollout the small buffers are skipped, so that they keep the rollout's changes.
+        Skipping them is safe because the kept values were written into them before the rollout.
+        The other buffers are always written, since `before_vote` may have kept no values for them.
+        """
+        skipped_places = self._small.places if self._follows_rollout else ()
+        self.all.write(snapshot, skipped={place.name for place in skipped_places})
+        if self._kept is not None:
+            # The kept values are older than those just written, so they must not be applied.
+            self._kept.is_applied = True
 
     def _prepare_without_broadcast(self) -> None:
         """Prepare a pass that gets no broadcast: save for a rollback, and apply the kept values."""

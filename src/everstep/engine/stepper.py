@@ -162,9 +162,9 @@ class Stepper:
             return False
         replica = self._replica
         if self._presence.group_size > 1 and not replica.lighthouse:
-            # A group without a lighthouse leaves at any moment, not with a vote. Another of its
-            # ranks may not have heard of that yet, and may be saving. It would wait for this rank
-            # if `state_dict()` is a collective, so save before the check below can raise.
+            # Save before GroupDrained can be raised below. Without a lighthouse, a group does not
+            # wait for a vote to leave, so its ranks may notice the leaving at different times. A
+            # rank that has not noticed may be waiting for this one in a collective `state_dict()`.
             self._save_if_due()
         with self._presence.changed:
             if self._presence.is_leave_requested or (
@@ -487,7 +487,7 @@ class Stepper:
             replica = self._replica
             step = replica.step
             is_evicted = replica.evictions != attempt_id.evictions
-            # The joiners wait only until this member has settled in the quorum that includes them.
+            # If the vote has let joiners in, they wait until this member settles in the new quorum.
             lets_in = replica.lets_in and not replica.is_settled
             is_state_requested = replica.is_state_requested
             members = () if replica.quorum is None else replica.quorum.members
@@ -509,8 +509,7 @@ class Stepper:
         if outcome.committed:
             self.recovery.steps_committed += 1
         contributions = self.contributions if outcome.committed else Contributions()
-        first_header = self._attempt.headers[0]
-        first_groups = 0 if first_header.is_of_backward else len(first_header.contributions)
+        first_reduction_groups = self._first_reduction_groups()
         self._journal.clear()
         self._begun = None
         self._attempt = AttemptRecord()
@@ -524,11 +523,20 @@ class Stepper:
             contributions=contributions,
             saves=outcome.saves,
             is_left_out=outcome.has_lost_state,
-            first_reduction_groups=first_groups,
+            first_reduction_groups=first_reduction_groups,
             ran_along=begun.is_partial,
             lets_in=outcome.lets_in,
             listeners=begun.partial_members,
         )
+
+    def _first_reduction_groups(self) -> int:
+        """Count the groups in the attempt's first reduction. Return 0 if it reduced gradients.
+
+        advice.py uses this to warn if a group is lost after the script has reduced a count, such as
+        of tokens, and before `backward()`.
+        """
+        first_header = self._attempt.headers[0]
+        return 0 if first_header.is_of_backward else len(first_header.contributions)
 
     def _abort_reason(self, is_evicted: bool) -> str:
         """Return a message that says why the step has not committed."""

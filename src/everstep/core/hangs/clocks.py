@@ -103,10 +103,11 @@ def running_clocks(
     if (heartbeat_since := _heartbeat_since(view, limits)) is not None:
         add(Mechanism.HEARTBEAT, heartbeat_since, limits.limit(HEARTBEAT))
     for section in view.sections:
-        # If another component judges the section, only a given or calculated limit applies.
+        # A section with a timeout of its own, such as a Manager's reduction, gets no learned limit.
         if section.has_own_timeout and limits.is_left_to_learning(section.name):
             continue
-        limit_s = limits.limit(section.name, section.is_mixed or section.is_cold)
+        is_hard_to_predict = section.is_mixed or section.is_cold
+        limit_s = limits.limit(section.name, is_mixed=is_hard_to_predict)
         add(Mechanism.SECTION, section.since, limit_s, section.name)
     if view.outside_since is not None:
         add(Mechanism.OUTSIDE, view.outside_since, limits.limit(OUTSIDE))

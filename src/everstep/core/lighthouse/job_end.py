@@ -57,8 +57,8 @@ class JobEnd:
             # The last members have all left at one step boundary.
             return True
         reports = state.round.reports if state.round is not None else ()
-        # Every member that is gone has departed, is a suspect, or has answered the round. So this
-        # sum is an upper bound. The exact test is at the end of this method.
+        # A member counts as gone only if it has departed, is a suspect, or has reported that it has
+        # no state to train with. So this sum is an upper bound. The exact test comes last.
         gone_at_most = len(state.departed) + len(state.suspects) + len(reports)
         if gone_at_most < len(state.current.members):
             # Fast path: nearly every message gets here, so it must not iterate over the members.
