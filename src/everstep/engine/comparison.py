@@ -190,6 +190,7 @@ class Comparison:
         own = [layout.digest >> 1, *(_NO_STEP if at is None else at for at in steps)]
         gathered = group.allgather(torch.tensor(own, device="cpu"))
         layout_digests, first_steps, last_compared_steps, levelled_steps = gathered.T.tolist()
+        # `when` is a phrase for messages, such as "since a step between 400 and 500".
         equal_at, when = when_last_equal(step, first_steps, last_compared_steps, levelled_steps)
         if len(set(layout_digests)) > 1:
             # The members do not even have the same parameters.

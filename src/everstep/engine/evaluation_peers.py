@@ -39,8 +39,9 @@ class EvaluationPeers:
         name: str,
         settle: Callable[[], None],
     ) -> None:
-        """`members` have a share. `name` is the same on all of them and the listeners, and unique.
+        """`members` are only those with a share, whereas `self.members` includes the listeners.
 
+        `name` must be unique to this evaluation, and the same on all who take part in it.
         `settle` makes this member enter the new quorum after a failure.
         """
         self._presence = presence
@@ -64,7 +65,7 @@ class EvaluationPeers:
         return self.own_number >= self.share_count
 
     def use_new_keys(self) -> None:
-        """Give the exchanges that follow their own keys in the stores, so that they can repeat."""
+        """Use new keys in the stores from now on, so that earlier exchanges can be repeated."""
         self._name += "'"
 
     def exchange(

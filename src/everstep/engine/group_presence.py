@@ -47,7 +47,7 @@ from everstep.settings.config import ManagerSettings
 
 # A rank that leaves the job waits this long for the other ranks to leave too.
 LEAVE_TIMEOUT_S = 60.0
-# If more requests to leave than this wait at once, the oldest are dropped.
+# The size of the queue of requests to leave. When it is full, the oldest request is dropped.
 REQUESTS_TO_LEAVE_MAX = 64
 # After its group has failed, the script has this long to end by itself.
 EXIT_GRACE_S = 5.0
@@ -236,7 +236,8 @@ class LeaderPresence(RankPresence):
 
     def begin_attempt(self) -> Beginning:
         with self.changed:
-            # The followers may have heard of the departure already, and will not begin the attempt.
+            # If the group has left the job, the followers may know that already. They would then
+            # not begin the attempt.
             if self.leader.has_left:
                 raise GroupDrained
             self.run(lambda _: self.leader.begin_attempt())

@@ -132,7 +132,7 @@ class Interpreter:
 
 
 class Spawner:
-    """Starts interpreters of the program `python`. They die when `close` ends its thread."""
+    """Starts interpreters of the program `python`. They die when the Spawner is closed."""
 
     def __init__(self, python: str) -> None:
         self._python = python

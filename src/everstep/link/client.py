@@ -259,7 +259,7 @@ class LinkClient(Generic[MessageT]):
                 self._target = with_doors(self._target, self._doors)
 
     def _warn_or_give_up(self, first_wait: FirstLinkWait, now: float) -> None:
-        """Act on the deadline for the first link that has passed, if one has."""
+        """Warn or give up if the wait for the first link has lasted too long."""
         if now >= first_wait.give_up_at:
             how_long = f"within {self._target.connect_timeout_s:g} s"
             raise LighthouseUnreachable(

@@ -30,7 +30,9 @@ def fence_left_out(state: JobState, book: WorkerBook, incidents: Incidents) -> l
             # A superseded member's group has started again, so it must not be reported as lost.
             if cause is not Cause.SUPERSEDED:
                 incidents.note_how_others_went_on(member)
-            out += _fence(book, book.condemn(workers, state.history))
+            # The book keeps the order to kill, in case an agent is not connected now.
+            living_workers = book.condemn(workers, state.history)
+            out += _fence(book, living_workers)
     state.left_out.clear()
     return out
 

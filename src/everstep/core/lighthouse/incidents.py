@@ -66,14 +66,16 @@ class Incidents:
         """
         group = member.replica_id
         workers = [worker for worker in self._state.workers_of(member) if worker]
+        if not workers:
+            # A worker has a name only if an agent has started it.
+            return
         agent_of = self._book.agent_of
         link = next((agent_of[worker] for worker in workers if worker in agent_of), None)
-        if workers:
-            self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
+        self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
         # If no connected agent runs the member's workers, and none has reported their end, the node
         # is probably dead.
         is_agent_missing = link is None and not self._book.why_ended(workers)
-        if workers and is_agent_missing and self._expects_agent(member):
+        if is_agent_missing and self._expects_agent(member):
             self._report_node_lost(group)
 
     def _expects_agent(self, member: MemberId) -> bool:
@@ -81,8 +83,8 @@ class Incidents:
         if self._roster.of(member) is not None:
             return True
         # The member has not said Hello to this lighthouse. A living agent may have restarted its
-        # workers under new names, so a missing report proves nothing. After a failover the node
-        # counts as dead all the same, because a dead node is the likeliest cause of a failover.
+        # workers under new names, so a missing report proves nothing. The exception is a failover,
+        # whose likeliest cause is a dead node. Only a failover fills `agent_not_heard_from`.
         return member in self._book.agent_not_heard_from
 
     def _report_node_lost(self, group: str) -> None:
@@ -118,6 +120,7 @@ class Incidents:
             peer.member.replica_id for peer in self._roster.peers() if peer.link is not None
         }
         is_anybody_left = bool(connected - {failed.group for failed in self._pending_failures})
+        agent_links = tuple(self._book.workers_of.keys())
         for failed in self._pending_failures:
             about_others = self._aftermaths.pop(failed.group, _Aftermath()).how_others_went_on
             if round_ is not None and connected - {failed.group}:
@@ -132,7 +135,7 @@ class Incidents:
             incident = Incident(
                 text, ends_with, self._incidents_sent, others_train=has_begun and is_anybody_left
             )
-            out.append(SendToNodes(incident, tuple(self._book.workers_of)))
+            out.append(SendToNodes(incident, agent_links))
             out.append(_event_of(failed))
         self._pending_failures.clear()
         return out

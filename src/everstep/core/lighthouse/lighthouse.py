@@ -172,12 +172,7 @@ class LighthouseMachine:
             case LinkClosed(link, detail):
                 out += self._on_link_closed(link, detail, now)
             case StartNewHistory():
-                known = list(self._state.known_members)
-                self._strangers.give_all_up()
-                out += self._founding.start_new_history()
-                for member in known:
-                    if member not in self._joiners:
-                        self._detector.forget(member)
+                out += self._on_start_new_history()
             case DrainGroup():
                 out += self._on_drain_group(event, now)
             case KeepState(replica_id):
@@ -416,6 +411,16 @@ class LighthouseMachine:
 
     # ---- other events
 
+    def _on_start_new_history(self) -> list[Effect]:
+        former_members = list(self._state.known_members)
+        self._strangers.give_all_up()
+        out = self._founding.start_new_history()
+        # Connected members without state are joiners now. The others need no more watching.
+        for member in former_members:
+            if member not in self._joiners:
+                self._detector.forget(member)
+        return out
+
     def _on_drain_group(self, request: DrainGroup, now: float) -> list[Effect]:
         group = request.replica_id
         if request.is_stop:
@@ -436,8 +441,8 @@ class LighthouseMachine:
         is_known = member in self._state.known_members
         if is_known:
             # After a Goodbye the link is expected to close, and `_on_goodbye` has set the deadline.
-            is_in_grace = member in self._state.departed and self._detector.is_watched(member)
-            if not is_in_grace:
+            is_close_expected = member in self._state.departed and self._detector.is_watched(member)
+            if not is_close_expected:
                 self._detector.watch(member, now)
                 self._detector.link_closed(member, detail or "link closed without Goodbye", now)
                 # If a peer or an agent has seen the member fail too, it gets no time to reconnect.

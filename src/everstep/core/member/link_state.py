@@ -55,9 +55,10 @@ class LinkState:
     def refused_as_stranger(self, message: Refused) -> list[Effect]:
         """Handle a refusal by a lighthouse that does not know this member's state or quorum.
 
-        The lighthouse closes the link. The member keeps its state, trains on if it can, and asks
-        again on its next link. That Hello also lists the member's quorum, which may be all that the
-        lighthouse lacks. So the user is warned only when the same refusal comes twice.
+        The lighthouse closes the link. The member keeps its state, trains on if it can, and sends
+        another Hello on its next link. Only after such a refusal does a Hello list the member's
+        quorum, which may be all that the lighthouse lacks. So the user is warned only when the same
+        refusal comes twice.
         """
         out: list[Effect] = [replica_log.refused(message)]
         if self.stranger_because == message.detail:

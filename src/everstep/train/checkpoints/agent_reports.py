@@ -39,18 +39,24 @@ def report_last_save(last_step: int, save: BackgroundSave | None) -> str | None:
     `everstep run` exits with 1. Without an agent, the failure is printed once more when the process
     exits. Nothing is raised, since the script may still save its model after the manager ends.
     """
-    failure = None
     if save is not None:
-        why = save.failure
-        text = f"the job's last checkpoint, of step {last_step}, was not written: {why}"
-        failure = f"everstep: {text}" if why else None
-        # After a successful save, the empty text clears any earlier note of a failure.
-        is_reported_by_agent = agent_notes.note_unsaved(text if why else "")
+        if save.failure:
+            return _report_unsaved(last_step, save.failure)
+        # The save has succeeded, so withdraw any earlier report of a failure.
+        agent_notes.note_unsaved("")
         atexit.unregister(_print_failure)
-        if failure and not is_reported_by_agent:
-            atexit.register(_print_failure, failure)
-    if save is None or not save.failure:
-        agent_notes.note_saved(last_step)
+    agent_notes.note_saved(last_step)
+    return None
+
+
+def _report_unsaved(last_step: int, why: str) -> str:
+    """Report the failure in place of any earlier one, and return the line for the user."""
+    text = f"the job's last checkpoint, of step {last_step}, was not written: {why}"
+    failure = f"everstep: {text}"
+    is_reported_by_agent = agent_notes.note_unsaved(text)
+    atexit.unregister(_print_failure)
+    if not is_reported_by_agent:
+        atexit.register(_print_failure, failure)
     return failure
 
 
