@@ -1,5 +1,7 @@
 """Sends one group's module buffers to the other groups of an evaluation, before they evaluate.
 
+A member either evaluates a *share* of the batches, or is a *listener*, which only gets the result.
+
 The sender is called the *source*. It exchanges digests of its buffers with each other member that
 has a share, and then sends that member only the buffers that differ. evaluation.py calls this, and
 evaluation_buffers.py reads and writes the buffers.
@@ -40,7 +42,8 @@ class BufferHandover:
 
     def _send(self) -> None:
         """Send each other member with a share the buffers in which it differs from this member."""
-        for peer, keys in self._compare(range(self._peers.share_count)).items():
+        members_with_share = range(self._peers.share_count)
+        for peer, keys in self._compare(members_with_share).items():
             self._exchange_pieces(peer, self._buffers.size_of(keys), self._buffers.content(keys))
 
     def _receive(self, source: int) -> bool:

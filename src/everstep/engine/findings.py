@@ -89,13 +89,18 @@ def when_last_equal(
     """Return the last step at which the weights were known to be equal, and a phrase for messages.
 
     The tolerance for rounding grows with the number of steps since then. Each list has an entry for
-    each member, which is negative if the member knows no such step.
+    each member, which is negative if the member knows no such step:
+
+    - `first_steps`: when the member began to compare weights.
+    - `last_compared_steps`: when it last found the same part of the weights equal.
+    - `levelled_steps`: when weights that differed by rounding were last made equal.
     """
-    # Members that round differently compare no digests, so for them only the levelling counts.
+    # Members that round differently compare no digests, so `levelled_steps` takes precedence.
     equal_at = max(levelled_steps) if max(levelled_steps) >= 0 else max(last_compared_steps)
     if equal_at >= 0:
         return equal_at, f"since a step between {equal_at} and {step}"
-    # Groups begin with equal weights, so fall back on the earliest step that was compared.
+    # No member has compared this part of the weights before. Groups begin with equal weights, so
+    # assume that the part was equal when the members began to compare.
     equal_at = min((at for at in first_steps if at >= 0), default=step)
     return equal_at, f"at step {step}, when it was first compared"
 

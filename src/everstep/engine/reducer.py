@@ -201,9 +201,10 @@ class Reducer:
         keys_to_report = self.differing
         if self.late_entries.are_awaited:
             self.late_entries.fill_in()
-            # A joiner that still catches up gets several steps to create the missing submodules.
-            if not self._engine.runs_along_now:
-                keys_to_report = keys_to_report or self.late_entries.lacking
+            # A joiner gets several steps to create the missing submodules. So they are reported
+            # only when it no longer runs along.
+            if not self._engine.runs_along_now and not keys_to_report:
+                keys_to_report = self.late_entries.lacking
         if keys_to_report:
             self._engine.script_differs(
                 f"{', '.join(keys_to_report[:4])}: not in every replica group's module. Build the "

@@ -133,15 +133,18 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     sock.setblocking(True)
     # Set TCP_NODELAY, and the options that detect a dead connection.
     set_tcp_options(sock)
-    # Find the address at which the others reach this rank, since it may later host the TCPStore for
-    # the function's process groups. On the server's host, use the server's address. On any other
-    # host, use the local address of this connection.
-    own_host, *_ = sock.getsockname()
-    servers_host, *_ = sock.getpeername()
+    # This rank may later host the TCPStore for the function's process groups, so it needs the
+    # address at which the others reach it.
+    own_host = address if _is_on_servers_host(sock) else sock.getsockname()[0]
+    return Link(sock, own_host, on_message), store
+
+
+def _is_on_servers_host(sock: socket.socket) -> bool:
+    own_host: str = sock.getsockname()[0]
+    servers_host: str = sock.getpeername()[0]
     # Even on the server's host, `own_host` may differ from `servers_host`. Debian resolves the
     # host's own name to 127.0.1.1, and a connection to that address comes from 127.0.0.1.
-    is_on_servers_host = own_host == servers_host or is_loopback(servers_host)
-    return Link(sock, address if is_on_servers_host else own_host, on_message), store
+    return own_host == servers_host or is_loopback(servers_host)
 
 
 def _start_server(address: str, terms: Terms) -> tuple[int, str]:

@@ -34,8 +34,8 @@ from everstep.launcher.interpreter import (
 )
 from everstep.launcher.settings import RunAs
 
-# The timeouts for READY: of a new interpreter, and of a standby, which imports torch first. They
-# are long, since thousands of interpreters may load from a shared file system at once.
+# A new interpreter must be ready within READY_TIMEOUT_S, and a standby within IMPORT_TIMEOUT_S.
+# Both times are long, since thousands of interpreters may load from a shared file system at once.
 READY_TIMEOUT_S = 120.0
 IMPORT_TIMEOUT_S = 600.0
 # The prefixes of the only variables that may differ between a standby and the worker it becomes.

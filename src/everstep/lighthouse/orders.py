@@ -149,8 +149,8 @@ class Orders:
             return links
         rows: Any = self.book.status(time.monotonic())["groups"]
         if name in rows:
-            # The command is stored in pieces. The entry "next" has them joined into one text, with
-            # a placeholder for the lighthouse's address.
+            # The row has the command that starts the group again, in pieces. The entry "next" joins
+            # them, with a placeholder for the lighthouse's address.
             command = as_entries(rows[name]["command"])["next"]
             raise LookupError(
                 f"the `everstep run` of {_display_name(name)} has ended. "
@@ -172,8 +172,8 @@ class Orders:
         # If the job is stalled when it is first stopped, keep that fact for the status.
         if not self.book.is_stopped:
             self.book.last_stall = stall_of_members(status)
-        # The job counts as stopped only if an agent is connected to get the order. `is_stopped`
-        # then stays True until the job is started again with new agents.
+        # The job counts as stopped only if an agent is connected to get the order. The book clears
+        # `is_stopped` when the job is started again with new agents.
         has_agents = bool(self.book.groups())
         self.book.is_stopped = has_agents
         holders = {*members, *_strangers(status)}

@@ -120,6 +120,7 @@ class Proposer:
             # A joiner that is *away* has stepped aside, and is not ready for another try.
             if is_still_busy or peer.is_away:
                 continue
+            # `as_joiner` notes in the Member whether its group returns after a failure.
             added[member] = self._state.ending.as_joiner(peer.address)
         return added
 
@@ -170,7 +171,9 @@ class Proposer:
             self._joiners.discard(member)
         announcements: list[Effect] = [of_quorum(EventKind.QUORUM_CHANGED, new, old)]
         for member in [m for m in old.member_ids if not new.is_member(m)]:
-            if member not in state.departed:
+            # A member that has said Goodbye has had its MEMBER_LEFT event already.
+            has_said_goodbye = member in state.departed
+            if not has_said_goodbye:
                 why = "at a step boundary, as asked"
                 announcements.append(
                     of_member(EventKind.MEMBER_LEFT, member, quorum=old, evidence=why)

@@ -120,9 +120,7 @@ class Strangers:
             state.stop_missing(name)
             return None, out
         out += self._note_stranger(hello, branch, now)
-        # Nothing is adopted while the operator has to choose between rivals.
-        choice = self._rivals.choice(now)
-        newest, why = (None, choice) if choice else strangers_quorum.branch_to_adopt(state, now)
+        newest, why = self._branch_to_adopt(now)
         if newest is not None:
             # The process is judged again: it is now a member, left out, or a rival.
             out += strangers_quorum.adopt_branch(state, newest, now)
@@ -130,6 +128,13 @@ class Strangers:
             return refusal, out + more
         detail = f"{why}. Group {name} keeps its state meanwhile"
         return Refused(RefusalCode.STRANGER, detail), out + self._rivals.warn_members(now)
+
+    def _branch_to_adopt(self, now: float) -> tuple[Branch | None, str]:
+        """Return the strangers' branch that can be adopted now, or None and the reason."""
+        # Nothing is adopted while the operator has to choose between rivals.
+        if request_to_choose := self._rivals.choice(now):
+            return None, request_to_choose
+        return strangers_quorum.branch_to_adopt(self._state, now)
 
     def _drop_record_if_outdated(
         self, hello: Hello, branch: Branch | None, now: float
