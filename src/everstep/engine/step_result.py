@@ -37,8 +37,9 @@ class StepResult:
     ran_along: bool = dataclasses.field(default=False, repr=False)
     # The vote has let joiners in, who wait for the beginning of the next step.
     lets_in: bool = dataclasses.field(default=False, repr=False, compare=False)
-    # The number of groups in the step's first reduction, or 0 if that was a reduction of gradients.
-    # If it exceeds `participants`, a group was lost after that reduction (advice.py warns of it).
+    # A step may reduce other values before its gradients, such as a count of tokens. This is the
+    # number of groups in the first such reduction, or 0 if the gradients came first. advice.py
+    # compares it with `participants`, to warn of a group that was lost in between.
     first_reduction_groups: int = dataclasses.field(default=0, repr=False, compare=False)
     # The step's partial members: the groups that have run along in it.
     listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)

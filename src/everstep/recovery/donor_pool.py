@@ -106,6 +106,7 @@ class DonorPool:
         return self._unexpected_error or _most_severe(self._errors)
 
     def forget_errors(self) -> None:
+        """Drop the errors, whose tracebacks would keep the state's memory alive."""
         self._errors = []
         self._unexpected_error = None
 
@@ -254,14 +255,13 @@ class DonorPool:
                 )
 
     def digest_here(self, chunk: int) -> bytes:
-        """Return the digest of the chunk as the joiner has it. This takes no lock.
-
-        The chunk has come from a donor, or the joiner seems to hold it already. In the second case
-        the plan may have no digest yet, and `own_digest` copies the joiner's own bytes into the
-        arrival.
-        """
+        """Return the digest of the chunk as the joiner has it. This takes no lock."""
         assert self._plan is not None
-        return self._plan.digests.get(chunk) or self._arrival.own_digest(chunk)
+        if known_digest := self._plan.digests.get(chunk):
+            return known_digest
+        # The chunk was not fetched, because the joiner seems to hold it already. `own_digest`
+        # copies the joiner's own bytes into the arrival, and hashes them.
+        return self._arrival.own_digest(chunk)
 
     def note_checked(self, donor: Donor, chunk: int, digest: bytes, primary_digest: bytes) -> None:
         """Note how the joiner's digest of the chunk compares with the primary's."""

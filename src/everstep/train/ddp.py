@@ -158,8 +158,9 @@ class DistributedDataParallel(torch.nn.Module):
         local_state = self._save_state()
         keys_only_in_module = local_state.keys() - state
         if keys_only_in_module:
-            # The script may be about to change the module, such as by pruning. So the next forward
-            # pass calls `_load` again, and reports only the keys that still differ then.
+            # This is no error yet: the script may be about to change the module, as by pruning.
+            # Setting `differing` makes the next forward pass call `_load` again, and report the
+            # keys that still differ then.
             self._reducer.differing = sorted(state.keys() ^ local_state.keys())
             return
         self._reducer.differing = []

@@ -237,8 +237,9 @@ def _places(samples: Mapping[str, RankSample]) -> list[_Place]:
     ranks_at: dict[tuple[str, bool], list[str]] = collections.defaultdict(list)
     for name, sample in samples.items():
         frames = [(frame.file, frame.line) for frame in main_thread(sample.stacks)]
-        # A script that is installed as a package has no line outside of the libraries.
-        line = own_line(frames) or (":".join(frames[0]) if frames else "")
+        innermost_line = ":".join(frames[0]) if frames else ""
+        # `own_line` skips libraries, so it finds nothing in a script that is an installed package.
+        line = own_line(frames) or innermost_line
         ranks_at[line, bool(waits_for_others(sample.stacks))].append(name)
     places = [_Place(line, waits, ranks) for (line, waits), ranks in ranks_at.items()]
     return sorted(places, key=lambda place: (place.waits, len(place.ranks)))

@@ -1,8 +1,8 @@
 """The state of one job at the lighthouse: its quorums, its members, and who holds state.
 
-All parts of the lighthouse's state machine share one JobState. `JobState.persist` builds the job's
-*record*, which is the part of this state that the journal stores. It also holds the job's settings
-(job_config.py) and its processes (roster.py).
+All parts of the lighthouse's state machine share one JobState, which also holds the job's settings
+(job_config.py) and its processes (roster.py). `JobState.persist` builds the job's *record*, which
+is the part of this state that the journal stores.
 
 Where a group "holds state", that means the training state: the weights and all that goes with them.
 A *branch* is the quorums that one training state has gone through (core/branches.py).
@@ -120,9 +120,11 @@ class JobState:
         # When the lighthouse began to serve this job, after its latest start.
         self.began_at = 0.0
         self.missed: dict[str, Missed] = {}
+        # `record.forgotten` names the missed groups. It is () if the names are unknown, and None
+        # if no group is missed.
+        misses_unnamed_groups = record.forgotten == ()
         # Some group may hold state, but its name is unknown. This also prevents a new history.
-        # `record.forgotten` names the missed groups. None means "no group", and () "names unknown".
-        self.are_holders_unknown = is_journal_damaged or record.forgotten == ()
+        self.are_holders_unknown = is_journal_damaged or misses_unnamed_groups
         self.strangers: dict[str, Stranger] = {}
         self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
         self.obsolete_branches = record.closed

@@ -124,8 +124,8 @@ class RendezvousMachine:
         elif isinstance(event, AdmitNode):
             out += self._group_exclusions.admit(event.node)
         elif isinstance(event, StopSeating):
-            # Ignore the stop if no node is here. Otherwise the seats would remember the stop, and
-            # apply it to the nodes of the job's next run.
+            # The operator stops the job. Ignore that if no node is here: the seats would remember
+            # the stop, and apply it to the nodes of the job's next run.
             if self.is_seating:
                 assert self._seats is not None
                 out += self._seats.end(event.why, is_stopped=True)
@@ -313,8 +313,8 @@ class RendezvousMachine:
             return [*out, _refusal(link, NodeRefusal.EXCLUDED, why_excluded)]
 
         old = self._roster.nodes.get(spec.node_id)
-        # A *nonce* is the random id of a process. If the nonces differ, another process has this
-        # node_id. Unless that is still connected, it counts as dead, and the new one takes over.
+        # A *nonce* is the random id of a process. So if the nonces differ, a new process claims the
+        # node_id of an old one. The old process counts as dead, unless it is still connected.
         if old is not None and old.spec.nonce != spec.nonce:
             if old.link is not None and old.link != link:
                 return out + self._contenders.answer(old, link, hello, now)

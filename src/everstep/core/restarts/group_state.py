@@ -81,7 +81,8 @@ class GroupState(msgspec.Struct):
     # The number of the first start that has trained, or 0. A start has trained if it has committed
     # a step or, if its script counts no steps, has run for at least the budget's `quick_s`.
     first_trained_start: int = 0
-    # This is the cause of the last failure that MIN_HEALTHY has let pass without a restart.
+    # `--restart-policy min-healthy` may let a failure pass without a restart. This is the cause of
+    # the last such failure.
     tolerated_failure: str = ""
 
     # In STOPPING, the workers get SIGKILL at `kill_at`. If they are still there at `abandon_at`,

@@ -259,9 +259,10 @@ def _counterparts(
     """Pair each saved sharded tensor with the script's tensor at the same place in the state.
 
     This yields ((spread, shape), the script's tensor). The *spread* says how the saved tensor was
-    sharded. The caller looks tensors up by (spread, shape), because the script has no optimizer
-    state yet. A saved momentum would find nothing by name, but by (spread, shape) it finds its
-    parameter.
+    sharded.
+
+    A saved momentum has no tensor at its place, since the script has no optimizer state yet. But it
+    has the same (spread, shape) as its parameter, so that key finds the parameter instead.
     """
     if isinstance(saved, Sharded) and isinstance(script_state, torch.Tensor):
         yield (saved.node.spread, saved.node.shape), script_state
