@@ -31,7 +31,8 @@ class LastCheckpoint:
 
     def write_before_leaving(self) -> None:
         """Write the checkpoint while this group is still a member of the quorum."""
-        # The ranks of a larger group could disagree on the writer, as the quorum may still change.
+        # Only a group with a single rank chooses again. The quorum may still change, so several
+        # ranks could choose different writers.
         if self._presence.group_size == 1:
             self._choose_writer_again()
         with self._presence.timekeeper.section("checkpoint"):

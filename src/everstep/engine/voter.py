@@ -85,8 +85,8 @@ class Voter:
         self._presence.timekeeper.wait_for_vote()
         numbers = encode_vote(vote, self._comparison.settings())
         group = self._presence.group
-        # `standing` says how far a group has copied the state. It is sent only if the quorum has
-        # partial members.
+        # `vote.standing` says how far this group has copied the state. It is None unless the quorum
+        # has partial members.
         if vote.standing is None:
             ended = decode_vote(quorum.id, group.least(END_OF_STEP, numbers))
         else:
@@ -136,7 +136,8 @@ class Voter:
 
     def weights_digest(self, begun: Beginning | None) -> int | None:
         """Return the digest of the part of the weights that this step compares, or None."""
-        if self._presence.group.size == 1 or begun is None or self._along.is_partial:
+        is_alone_in_quorum = self._presence.group.size == 1
+        if is_alone_in_quorum or begun is None or self._along.is_partial:
             return None
         digest = self._comparison.digest(begun.attempt_id.step)
         return None if digest == NOTHING else digest

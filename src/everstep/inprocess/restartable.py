@@ -352,6 +352,8 @@ class _Run:
         _, store_port = self._store.address
         self._interrupter.connections.store_port = store_port
         self._interrupter.connections.world_size = world_size
+
+        # Each attempt counts its own calls of `init_process_group`.
         self._store.uses = 0
 
     def _store_for_process_group(self) -> tuple[Store, int, int]:

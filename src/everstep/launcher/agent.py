@@ -269,10 +269,11 @@ class Agent:
         return WORLD in self._rendezvous and self._rendezvous[WORLD].is_regrouped
 
     def _move(self, old: str, new: str) -> None:
-        """Move this node from replica group `old` to `new`, if it waits for a round of `old`."""
+        """Move this node from replica group `old` to `new`, if it waits for a round of `old`.
+
+        A node that runs `new` already stays in `old`, and asks for that round on a fresh link.
+        """
         if new in self._rendezvous:
-            # The move is off, because this node runs group `new` already. The code below then only
-            # gives `old` a fresh link, and asks for its next round.
             new = old
         actions = self._machine.move(old, new)
         if not actions:
@@ -410,15 +411,16 @@ class Agent:
     def _stop_workers(self, group: str, how: Stop) -> None:
         # In a plain world without an es.Manager, workers get the signal that the agent received, as
         # under torchrun. All others get SIGTERM, at which a Manager leaves at a step boundary.
+        # In a plain world, `first_non_notice` is simply the first signal that has arrived.
         received = self.signals.first_non_notice
-        number: int = signal.SIGTERM
+        stop_signal: int = signal.SIGTERM
         if received is not None and group == WORLD and not self._has_manager():
-            number = received
+            stop_signal = received
         # Workers that are being restarted as replica groups have trained nothing, and only wait to
         # be killed.
         if self._is_stopping_to_regroup:
             how = Stop.KILL
-        self._workers[group].stop(how, number)
+        self._workers[group].stop(how, stop_signal)
 
     def _report_failure(self, failure: ReportFailure) -> None:
         """Report a failure to the lighthouse, which forwards it to every node for logging."""

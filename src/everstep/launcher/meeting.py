@@ -51,8 +51,8 @@ class Meeting:
     lighthouse: str | None = None
     # Whether this node runs a lighthouse in its agent, at `lighthouse_bind` and `lighthouse_port`.
     hosts_lighthouse: bool = False
-    # This is set if the node is the host only because the address names its machine. Several agents
-    # there may each conclude that. One that finds the port taken then connects to `lighthouse`.
+    # This agent is the host only because the address names its machine, where other agents may run
+    # too. If the port is taken already, this agent connects to `lighthouse` instead of hosting.
     hosts_only_if_free: bool = False
     # Where a lighthouse in an agent listens. All nodes have these values, not only its host. The
     # port is 0 if a lone node takes any free port, or if the lighthouse runs outside of the agents.

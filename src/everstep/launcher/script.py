@@ -220,9 +220,9 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     """
     flags = ["-u", "-m"] if run_as == MODULE else ["-u"]
     set_title([sys.executable, *flags, target, *args])
-    # Install no signal handlers for a program (`--no-python`). The agent signals for a stack dump
-    # only if it sees a handler. If the exec removed the handler just after that check, the signal
-    # would kill the program.
+    # Install the signal handlers that dump stacks, but not for a program (`--no-python`), whose
+    # exec would remove them. The agent could see a handler just before the exec, and send its
+    # signal just after the exec. The signal would then kill the program.
     if run_as != COMMAND:
         show_stacks_on_request()
         # With this, a crash in C shows the lines of Python that led there.

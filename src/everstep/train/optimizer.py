@@ -169,13 +169,11 @@ class Optimizer(torch.optim.Optimizer):
         # is checked. Otherwise one check is enough, until the script wraps another module.
         wrapped_count = self._engine.modules.wrapped_so_far
         if wrapped_count == 0 or wrapped_count != self._modules_at_last_check:
+            # `find` also removes the hooks that watch the parameters, so it is called in any case.
+            set_by_script = self._fed.find()
             # Fed parameters are not checked, since their gradients are derived from those that a
-            # wrapped module has averaged.
-            fed = self._fed.find()
-            if wrapped_count == 0:
-                # Without a wrapped module, no parameter counts as fed. The call above is still
-                # needed, since it removes the hooks that watch the parameters.
-                fed = set()
+            # wrapped module has averaged. Without a wrapped module, no parameter counts as fed.
+            fed: set[int] = set() if wrapped_count == 0 else set_by_script
             self._engine.check_averaged(it for it in self._parameters() if id(it) not in fed)
             self._modules_at_last_check = wrapped_count
 

@@ -248,15 +248,15 @@ class Founding:
         state = self._state
         members = {peer.member: peer.address for peer in peers}
         # The members may have loaded different checkpoints. The history begins at the highest step
-        # among them. Only one member is called the *founder*: the first that has that step.
+        # among them.
         steps = {peer.member: peer.hello.start_step for peer in peers}
         start_step = max(steps.values())
         first = state.new_quorum(members)
-        founder = next(member for member in first.member_ids if steps[member] == start_step)
-        # With `init_sync` all members copy the founder's state. Without it each keeps its own.
+        furthest = next(member for member in first.member_ids if steps[member] == start_step)
+        # With `init_sync` all members copy the state of `furthest`. Without it each keeps its own.
         init_sync = any(peer.hello.init_sync for peer in peers)
         for peer in peers:
-            peer.holds_state = peer.member == founder or not init_sync
+            peer.holds_state = peer.member == furthest or not init_sync
         state.history = f"{state.config.history}-{first.id}"
         state.enter(first)
         state.ending.history_begins(members)
@@ -272,7 +272,7 @@ class Founding:
         self._reset_group_counts()
         lineage = genesis(state.history, start_step)
         out: list[Effect] = [state.persist()]
-        source = founder if init_sync else None
+        source = furthest if init_sync else None
         # Switch tells the members to enter the quorum. It carries the member list, either whole or
         # as a difference from a `base` quorum. A first quorum has no base, so all get it whole.
         forms = self._roster.member_lists_for(first, base=None, members=first.member_ids)

@@ -73,8 +73,8 @@ class Rounds:
             self.highest_ended_number = max(self.highest_ended_number, last_round.n)
             if self._round.stage is Stage.COMPLETE and last_round == self._round.id:
                 self.barrier.arrive(node_id)
-                # Let the node keep its rank in the next round, unless that rank is taken already.
-                # `dissolve` remembers only `ranks`, which may lack this node after a restart.
+                # `dissolve` remembers `ranks` for the next round. After a restart of the lighthouse
+                # `ranks` may lack this node. Add it, unless another has come back with its rank.
                 if rank is not None and rank not in self._round.restored_ranks:
                     self._round.ranks.setdefault(node_id, rank)
                 return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)

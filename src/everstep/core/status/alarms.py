@@ -234,9 +234,9 @@ class Alarms:
         if first.training_s is not None and last.training_s is not None:
             goodput = max(0.0, last.training_s - first.training_s) / wall_s
             mean_group_share = statistics.fmean(sample.group_share for sample in self._samples)
-            # Cap the goodput: while 3 of 4 groups train, it is at most 0.75. `training_s` already
-            # allows for missing groups if the workers know the number of groups
-            # (NUM_REPLICA_GROUPS). So a product, unlike `min`, could count a missing group twice.
+            # While 3 of 4 groups train, the goodput is at most 0.75. Multiplying it by 0.75 could
+            # count the missing group twice: `training_s` already allows for that group if the
+            # workers know the number of groups (NUM_REPLICA_GROUPS).
             goodput = min(goodput, mean_group_share)
             if goodput < ask.goodput_min:
                 return f"the goodput was {100 * goodput:.0f} % {when}"
