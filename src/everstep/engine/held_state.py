@@ -6,8 +6,9 @@ from a checkpoint. In the second case the checkpoint is read here, when the rank
 (recovering.py). A *lineage* names a history and a step in it.
 
 A *torn* state is neither this rank's old state nor surely the job's, so no history may begin with
-it. The state is torn once a fetch has written into this rank's own tensors, or a partial member
-has loaded its unproven state. It stays so until it is whole again.
+it. The state is torn once a fetch has written into this rank's own tensors. A partial member's
+state is torn too, since it is not yet proven to equal the job's. A state stays torn until it is
+whole again.
 """
 
 from everstep.core.member.replica_events import ReadyToJoin
@@ -28,9 +29,9 @@ class HeldState:
         self._catch_up = catch_up
         # Whoever writes unproven values into the tensors sets this. Only this class clears it.
         self.is_torn = False
-        # This tells whether the state that this rank last got is still valid. It is the value that
-        # the machine's `evictions` had then, or None if this rank has never got a state. The
-        # machine adds 1 to `evictions` whenever the group loses its state.
+        # The machine's `evictions` counts how often the group has lost its state. This field has
+        # the count from when this rank last got a state, or None if it never has. That state is
+        # valid while the count stays the same.
         self._evictions_at_load: int | None = None
         # The step of the state that the script has made, or loaded by itself.
         self._scripts_step = presence.replica.config.start_step
@@ -88,8 +89,8 @@ class HeldState:
 
         Suppose that the history was to begin at step 200, but that checkpoint is damaged, and the
         one of step 100 was read. Then this tells the machine "100", and returns False.
-        `Recovery.settle` returns early, and the machine asks for it again with a corrected claim.
-        The other groups learn the step from that claim.
+        The caller then returns early. On the next try, this group tells the other groups that it is
+        at step 100.
 
         Only the leader tells the machine, so a follower always gets True.
         """

@@ -25,7 +25,7 @@ class WatchedParameters:
     def __init__(self, parts_max: int, host: str) -> None:
         """The parameters are divided into at most `parts_max` parts.
 
-        `host` is the type of device whose memory is read directly.
+        `host` is the device type that counts as host memory, normally "cpu".
         """
         self._parts_max = parts_max
         self._host = host

@@ -224,8 +224,8 @@ class Access:
             first_endpoint = endpoints[0]
             # `standing.reasons` has an entry for each address at which the job was not found.
             is_job_there = first_endpoint not in standing.reasons
-            # A council's only voter is its leader. That voter is presumably the agent at the
-            # endpoint, since an agent at an endpoint always offers to be a voter.
+            # An agent at an endpoint always offers to be a voter. So if the council has just one
+            # voter, the agent at the endpoint is presumably that voter, and leads.
             is_leader_there = is_job_there and len(standing.voters) == 1
             address = first_endpoint if is_leader_there else standing.leader.address
             self._council_address = address

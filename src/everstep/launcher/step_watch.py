@@ -191,10 +191,10 @@ class StepWatch:
             stall = msgspec.structs.replace(stall, is_overdue=False)
         self._log(stall)
         self._stall = stall
-        # Report the highest step count of all ranks. `_report_steps` needs a rank only to check for
-        # a Manager, so any will do.
+        # All ranks run the same script, so any rank shows whether the script has a Manager.
         any_rank = running[next(iter(stepped))]
-        self._report_steps(any_rank, self._judge.steps)
+        highest_step_count = self._judge.steps
+        self._report_steps(any_rank, highest_step_count)
         if stall is None or not stall.is_overdue:
             return
         # Stalled ranks on this node may just be waiting for busy ranks on another. So with several

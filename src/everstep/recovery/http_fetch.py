@@ -218,9 +218,10 @@ class Fetch:
         return offer
 
     def _receive(self, donor: Donor, response: http.client.HTTPResponse, chunks: range) -> None:
-        """Read the chunks into the arrival, and compare each with the digest that follows it."""
+        """Read the chunks into the arrival, and tell the pool which of them are intact."""
         for chunk in chunks:
             digest = read_chunk(response, self._arrival, chunk)
+            # `digest` is None if the chunk does not match the digest that the donor sends after it.
             if digest is not None:
                 self._arrival.filled(chunk)
                 self._pool.note_intact(donor, chunk, digest)

@@ -143,7 +143,7 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
         return pack(COMPLEX, (value.real, value.imag))
     if type(value) is range:
         numbers = (value.start, value.stop, value.step)
-        return pack(RANGE, _packed_items(numbers, path, depth=0, tensors=tensors))
+        return pack(RANGE, _packed_items(numbers, path, depth, tensors))
     if isinstance(value, torch.Tensor):
         # Make the path unique. `{"a.b": x}` and `{"a": {"b": y}}` both give the path "a.b".
         while path in tensors:
@@ -252,6 +252,7 @@ def _packed_array(value: object, path: str, tensors: dict[str, torch.Tensor]) ->
     little_endian = array.astype(array.dtype.newbyteorder("<"), copy=False)
     if array.nbytes > ARRAY_BYTES_MAX:
         data = torch.from_numpy(little_endian.flatten().view(numpy.uint8))
+        # Only containers have a limit on their depth, so any `depth` will do for a tensor.
         packed_data = _packed(data, join(path, "bytes"), depth=0, tensors=tensors)
         return pack(LARGE_ARRAY, (little_endian.dtype.str, array.shape, packed_data))
     is_scalar = type(value) is not numpy.ndarray

@@ -170,7 +170,8 @@ class Pieces(Arrival):
         - `tracks_changes`: if True, our bytes are compared with the donor's before they are
           overwritten, to fill `changed` and `repairs`.
         """
-        # This class uses four fields of Arrival:
+        # Among the fields that come from Arrival:
+        # - `expected` is `local_state`.
         # - `_regions[n]` is the memory that receives the donor's region n.
         # - `_local_regions[n]` is our own region with the same layout, or None if we have none.
         # - `_local_by_layout` has our own regions. `_local_regions` is filled from it.

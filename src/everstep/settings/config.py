@@ -240,7 +240,8 @@ def manager_settings(
     for an invalid argument or variable.
     """
     env = os.environ if environ is None else environ
-    # Record the values before we change them. The script's existing process groups still use them.
+    # Copy torch's variables before the update below, since the script's existing process groups
+    # still use the old values.
     nccl_environment = {name: value for name, value in env.items() if name.startswith("TORCH_")}
     if others.get("backend") == "nccl" and environ is None:
         os.environ.update(NCCL_VARIABLES | missing_nccl_defaults(os.environ))

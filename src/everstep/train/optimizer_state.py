@@ -30,9 +30,12 @@ def name_of(optimizer: Any) -> str:
 class TensorSettings:
     """The settings that an optimizer was given as tensors, such as `lr=torch.tensor(0.1)`.
 
-    A script may hold such a tensor and change it in place. A load must then write into that tensor,
-    or the script's changes would no longer reach the optimizer. But another script replaces the
-    setting, as in `group["lr"] = base * factor`, and a load must not write into its `base`.
+    Suppose that the script passes its tensor `base` as `lr`. It can change the rate in two ways:
+
+    - In place, as in `base.mul_(factor)`. A load must then write into `base`, or the script's later
+      changes would not reach the optimizer.
+    - By replacing the setting, as in `group["lr"] = base * factor`. A load must then leave `base`
+      as it is.
     """
 
     def __init__(self, groups: Sequence[dict[str, Any]]) -> None:

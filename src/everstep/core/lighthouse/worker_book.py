@@ -34,11 +34,14 @@ class WorkerBook:
     def runs(self, link: int, workers: tuple[str, ...]) -> None:
         """Note that the agent on this link runs exactly these workers."""
         self.late_restarts.note_agent(link, connected=self.workers_of.keys())
-        self.agent_gone(link)
+        self._forget_workers_of(link)
         self.workers_of[link] = workers
         self.agent_of.update(dict.fromkeys(workers, link))
 
     def agent_gone(self, link: int) -> None:
+        self._forget_workers_of(link)
+
+    def _forget_workers_of(self, link: int) -> None:
         for worker in self.workers_of.pop(link, ()):
             # The agent may be back on another link already, and then that entry stays.
             if self.agent_of.get(worker) == link:

@@ -224,7 +224,8 @@ class RestartMachine:
             # The lighthouse will either end the rendezvous round, or close the rendezvous.
             return []
         if group.nodes_in_round == 1 and group.has_departed:
-            # The rendezvous stays open, so that a spare or a new node can run this group.
+            # The workers have left the job before its training was done, for example in a drain. So
+            # the rendezvous stays open, and a spare or a new node can run this group.
             return group.end(SUCCESS)
         if group.nodes_in_round == 1:
             group.is_closed = True
