@@ -1,8 +1,8 @@
 """The base class of the communicator that Gloo or NCCL provides for one quorum.
 
 In this file a *group* is such a communicator between the quorum's members, not a replica group.
-gloo.py and nccl_group.py have the subclasses. rebuilt.py makes a group for each quorum, and takes
-it through its life.
+gloo.py and nccl_group.py have the subclasses. rebuilt.py makes a group for each quorum, in its
+method `configure`, and takes the group through its life.
 
 A group is first *built*: the members find each other through the quorum's store (store.py), and
 connect. Then it runs operations. It ends in up to four stages:
@@ -50,7 +50,8 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     def __init__(self, membership: Membership) -> None:
         self.membership = membership
-        # What each member passed to `configure`, by rank. Before the build it holds only our own.
+        # `configure` replaces this placeholder with the bytes that this member tells the others.
+        # Gloo's build then sets it to every member's bytes, by rank.
         self.payloads = [b""]
         # Plain TCP connections between the members, for the vote on whether a step commits.
         self.wires: Wires | None = None

@@ -22,16 +22,17 @@ class QuorumTransfers:
         # The quorum whose process group was built last, and this member's rank in it.
         self.quorum: Quorum | None = None
         self.rank = 0
-        # For each member, the address at which this rank's counterpart there serves the state.
+        # For each member, where its process with the same RANK as this process serves the state.
         self._addresses: Sequence[str] = ()
 
     def enter(self, quorum: Quorum, rank: int, claims: Sequence[RankClaim]) -> None:
         """Note the quorum whose process group has just been built, and its members' addresses."""
         self.quorum = quorum
         self.rank = rank
+        # A follower's address is in its claim. A leader's address is in the quorum instead.
         self._addresses = [
-            each.recovery or member.recovery
-            for each, member in zip(claims, quorum.members, strict=True)
+            claim.recovery or member.recovery
+            for claim, member in zip(claims, quorum.members, strict=True)
         ]
 
     def address_of(self, rank: int) -> str:
@@ -59,8 +60,8 @@ class QuorumTransfers:
         """Wait in the barrier at which donors and joiners meet after the transfers.
 
         A transfer may take any time, so the barrier is *patient*: it has no timeout. If a member
-        dies, the lighthouse's Notice of that failure aborts the barrier. Only if `aborts_on_notice`
-        is turned off does the barrier have a timeout.
+        dies, the lighthouse's Notice of that failure aborts the barrier. With the Manager's
+        `proactive_recovery=False` a Notice does not abort it, so the barrier then has a timeout.
         """
         self._presence.group.meet(is_patient=self._presence.replica.config.aborts_on_notice)
 

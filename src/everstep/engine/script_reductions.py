@@ -31,7 +31,11 @@ class AllReduce:
     """A script's own reduction that is under way."""
 
     def __init__(self, stepper: Stepper | None, reduction: Reduction) -> None:
-        """`stepper` is None while this group sits out (step_gate.py): then nothing is reduced."""
+        """`stepper` is None if nothing is reduced.
+
+        That happens in the rest of an iteration in which this group has lost its place in the
+        quorum (step_gate.py).
+        """
         self._stepper = stepper
         self._reduction = reduction
 

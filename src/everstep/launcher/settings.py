@@ -212,7 +212,7 @@ def _node_spec(
     workers_per_group = _workers_per_group(options, len(groups), machine)
     host = options.local_addr or machine.hostname
     node = conf.spec(
-        # This default names the agent's process, so the next agent on this machine has another id.
+        # --rdzv-conf may override this id. The pid gives the next agent on this machine another id.
         node_id=f"{host}_{machine.pid}",
         nonce="",
         nodes=options.nnodes,

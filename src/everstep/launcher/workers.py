@@ -74,7 +74,7 @@ class GroupWorkers:
         self._round = round_
         # The rank of this node's first worker (`base_rank`), and the group's `world_size`.
         self._ranks = round_.workers
-        # Every worker that was started, by its name. Workers that have ended stay in here.
+        # Every worker that was started, by its name at the lighthouse. Ended workers stay in here.
         self._workers: dict[str, StartedWorker] = {}
         self.logs = WorkerLogs(
             agent.settings, agent.log_folder, start.group, start.restarts, self._ranks.base_rank
@@ -195,8 +195,8 @@ class GroupWorkers:
         # If `steps_file` cannot be made, restarts are counted as if the worker had made no step.
         with contextlib.suppress(OSError):
             steps_file.touch()
-        name = self._display_name(local_rank)
-        self.steps.add(name, monitor_id, steps_file)
+        display_name = self._display_name(local_rank)
+        self.steps.add(display_name, monitor_id, steps_file)
         if settings.run_as is RunAs.COMMAND and not settings.options.no_step_watch:
             # With this plugin, any Python that the command starts counts its optimizer steps.
             environment = with_plugin(environment, self._agent.scratch)
@@ -219,7 +219,7 @@ class GroupWorkers:
         try:
             process = self._agent.starter.start(launch)
         except WorkerNotStarted as error:
-            self.steps.remove(name)
+            self.steps.remove(display_name)
             monitor.remove_rank(monitor_id)
             failure = Failure(
                 group=group, rank=rank, local_rank=local_rank, at=time.time(), detail=str(error)
@@ -228,11 +228,13 @@ class GroupWorkers:
             return None
         # The rank monitor gets the worker's stderr, to write the stacks there if the worker hangs.
         stderr = STDERR if files.stderr is None else files.stderr
-        on_finding = functools.partial(pass_on_finding, name, self._client, self._agent.on_request)
-        monitor.add_rank(monitor_id, process, on_finding, stderr, name)
+        on_finding = functools.partial(
+            pass_on_finding, display_name, self._client, self._agent.on_request
+        )
+        monitor.add_rank(monitor_id, process, on_finding, stderr, display_name)
         name_at_lighthouse = worker_name(worker_id, process.pid)
         worker = StartedWorker(
-            display_name=name,
+            display_name=display_name,
             name_at_lighthouse=name_at_lighthouse,
             group=group,
             rank=rank,

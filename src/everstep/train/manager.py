@@ -417,7 +417,8 @@ class Manager(FormerMethods):
         metrics = {"everstep/participants": float(engine.num_participants())}
         if loss is not None:
             metrics["loss"] = float(loss.item() if isinstance(loss, torch.Tensor) else loss)
-            replica.loss = engine.current_step(), metrics["loss"]
+            step = engine.current_step()
+            replica.loss = (step, metrics["loss"])
         metrics["everstep/goodput"] = engine.times.goodput()
         metrics["everstep/steps_per_s"] = engine.times.steps_per_s()
         spent = engine.presence.timekeeper.spent()

@@ -124,10 +124,9 @@ class ScriptSchedulers:
     def step_decided(self, is_committed: bool) -> None:
         """Take a snapshot if `before_step` will need one."""
         self._snapshot = None
-        # A snapshot after a committed step serves to learn the pace. One after an aborted step is
-        # what `undo_aborted_step` restores.
-        is_needed = self._pace.is_guess if is_committed else self._pace.is_per_step
-        if self.find() and is_needed:
+        must_learn_pace = is_committed and self._pace.is_guess
+        may_have_to_undo = not is_committed and self._pace.is_per_step
+        if self.find() and (must_learn_pace or may_have_to_undo):
             settings = [_copy_of_settings(group) for group in self._optimizers[0].param_groups]
             tensors = [it for group in settings for it in group.values() if torch.is_tensor(it)]
             tensor_values = [(tensor, tensor.detach().clone()) for tensor in tensors]
@@ -217,8 +216,8 @@ def _count_equal_settings(scheduler: Any, saved: dict[str, Any]) -> int:
 def _unfrozen(optimizer: torch.optim.Optimizer) -> Iterator[None]:
     """Undo `gc.freeze()` within the block, if that has hidden the optimizer from searches.
 
-    Scripts call `gc.freeze()` to shorten garbage collections. An optimizer that is not frozen was
-    made after that call, and so were its schedulers.
+    Scripts call `gc.freeze()` to shorten garbage collections. Checking the optimizer is enough: its
+    schedulers are made after it, so they can be frozen only if the optimizer is frozen too.
     """
     is_frozen = _is_frozen(optimizer)
     if is_frozen:

@@ -296,10 +296,12 @@ class Admission:
         out += clear_suspicion(self._state, member, "it connected again")
         # Bring the member up to date with what has happened while its link was down.
         if state.round is not None and peer.hello.round > state.round.id:
-            # The member would ignore the open round, because it has answered a round with a higher
-            # id. A round's id begins with the epoch, which a restarted lighthouse takes from its
-            # clock. So an earlier lighthouse whose clock was ahead may have issued higher ids.
-            # `Strangers.judge` has just raised the epoch, so the member accepts a new round.
+            # The member has answered a round with a higher id, and would ignore the open round. So
+            # open a new one. `Strangers.judge` has just raised the epoch, which makes the new id
+            # high enough.
+            #
+            # This can happen if an earlier lighthouse's clock was ahead: a round's id begins with
+            # the epoch, which a restarted lighthouse takes from its clock.
             why = f"{member} knows round {peer.hello.round}"
             out += self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         elif state.round is not None:
@@ -341,13 +343,14 @@ class Admission:
                 # In a history's first quorum, all copy the initial state of one member, the
                 # founder. If `member` is the founder and has missed its Switch, nobody holds the
                 # state. The answers to a round show whether anybody does.
+                why = f"{member} holds no state yet"
                 return self._rounds.open_round(
-                    (), Cause.OUT_OF_STEP, f"{member} holds no state yet", now
+                    victims=(), cause=Cause.OUT_OF_STEP, detail=why, now=now
                 )
             switch = Send(
                 Switch(state.current.id, full_list(state.current)), self._roster.links_of([member])
             )
-            # The Switch carries the quorum's member list, so add it to the set of known ones.
+            # The process gets this quorum's member list with the Switch.
             peer.known_lists.add(state.current.id)
             return [switch, *self._proposer.resend_proposal(member)]
         # A group has at most one joiner, so this process replaces an earlier one.

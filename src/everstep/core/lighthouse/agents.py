@@ -128,9 +128,7 @@ class Agents:
             "member": str(peer.member) if peer is not None else "none",
         }
         out: list[Effect] = [Log("worker ended", fields)]
-        for name, stranger in list(self._state.strangers.items()):
-            if report.worker in stranger.hello.workers:
-                self._state.note_gone(name)
+        self._note_stranger_gone(report.worker)
         if peer is None:
             return out + self._unheard_member_ended(report.worker, now)
         if peer.has_said_goodbye:
@@ -149,6 +147,12 @@ class Agents:
             peer.member, "it ended without a Goodbye", now + self._state.config.leave_grace_s
         )
         return out
+
+    def _note_stranger_gone(self, ended_worker: str) -> None:
+        """If the worker belonged to a stranger (strangers.py), note that its state is lost."""
+        for name, stranger in list(self._state.strangers.items()):
+            if ended_worker in stranger.hello.workers:
+                self._state.note_gone(name)
 
     def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
         """Suspect the member of an ended worker that no Hello to this lighthouse has named.

@@ -162,6 +162,7 @@ class FailureRounds:
         out: list[Effect] = []
         member = report.member
         if member in state.stuck:
+            # Its training thread makes no progress. Only its link thread has answered.
             return []
         # This must come before the member's suspicion is cleared, since it checks that every member
         # is a suspect.

@@ -40,9 +40,9 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
         return None, way_out.describe_missed(state, now) or reason
     came_at = min(stranger.came_at for stranger in strangers)
     is_in_record = state.has_issued(branch.lighthouse, branch.newest)
-    # If the record knows the strangers' quorum, the job may have gone on without them and saved
-    # checkpoints before it died. A restarted group would bring such a checkpoint, which makes
-    # the strangers' state obsolete. So the first joiner gets some time to connect.
+    # If the record knows the strangers' quorum, other groups may have trained on without them,
+    # saved a checkpoint, and then died. That checkpoint would make the strangers' state obsolete.
+    # A restarted group would bring it as a joiner, so wait a while if no joiner is here yet.
     if is_in_record and not state.joiners and now < came_at + state.config.join_timeout_s:
         return None, "the lighthouse waits, as a restarted group may bring a later checkpoint"
     if not is_in_record and _may_newer_state_come(state, quorum, now):

@@ -231,7 +231,10 @@ class NodeMachine:
         return refusal
 
     def join(self, restarts: int = 0) -> list[FromNode]:
-        """Leave the current round, if any, and ask for the next. `restarts` is as in JoinRound."""
+        """Leave the current round, if any, and ask for the next.
+
+        `restarts` is how often the group's workers were restarted after failures.
+        """
         self.restarts = max(self.restarts, restarts)
         if self.stage is NodeStage.JOINING:
             return []
