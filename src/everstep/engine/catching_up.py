@@ -166,7 +166,8 @@ class CatchUp:
         first_weights.unplaced_tensors = {}
         self.has_weights = True
         report.sent_bytes = sum(fetch.report.bytes_from.values())
-        progress.was_exact = len(choose(pieces)) == pieces.chunk_count
+        skipped_chunk_count = pieces.chunk_count - len(choose(pieces))
+        progress.was_exact = skipped_chunk_count == 0
         progress.entered_exactly = progress.was_exact
         progress.sweep = None if progress.was_exact else Sweep()
         summary = (
@@ -297,6 +298,7 @@ class CatchUp:
             # The weights are repaired now. A check after the next update shows if they stay equal.
             progress.was_repaired = True
             progress.has_stepped = False
+        # Even after faults the state is exact now, since the check has replaced what differed.
         progress.was_exact = True
 
     def step_ended(self, outcome: Outcome, *, is_whole: bool) -> None:

@@ -32,7 +32,8 @@ def agree_to_give_up_optional(
     """Return whether all members must turn optional reductions off. This is a collective.
 
     `is_needed` says that this member's operation in the mismatch is not an optional reduction.
-    `own_reductions` counts the tensors of its own that its script has begun to reduce in the step.
+    `own_reductions` counts the reductions that this member's script has started itself in the step,
+    such as by `manager.allreduce`.
 
     The answer is yes if some member's operation is optional. Suppose that one group makes an extra
     forward pass. It issues the optional broadcast of the buffers, while the others issue their

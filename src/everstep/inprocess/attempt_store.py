@@ -25,7 +25,7 @@ class AttemptStore:
         self._store: TCPStore | None = None
         self._is_host = False
         # How often `init_process_group` has used the store in this attempt. The count is the same
-        # on all ranks.
+        # on all ranks. restartable.py resets it before each attempt.
         self.uses = 0
 
     def host(self, own_host: str) -> None:

@@ -189,8 +189,8 @@ class Notifier:
             "lighthouse is back. Start it, or the node that ran it, again."
         )
         if isinstance(self._hosted(), FailoverNode):
-            # Under failover the error in `_last_error` comes from this agent itself, and already
-            # names the missing nodes and the remedy.
+            # Under failover, polls go through this agent's own door (lighthouse/door.py). The
+            # door's answer in `_last_error` already names the missing nodes and the remedy.
             advice = ""
         self._send(
             Alarm(AlarmCause.LIGHTHOUSE_GONE, title), self._compose_body(self._last_error, advice)

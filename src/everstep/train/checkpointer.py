@@ -144,6 +144,7 @@ class Checkpointer(Checkpoints):
         self._rank, self._ranks = rank, ranks
         self._storage.open()
         start_id = secrets.token_hex(8)
+        # If the storage is full, `write_probe` returns False, and the group starts without a probe.
         has_probe = rank == 0 and write_probe(self._storage, start_id)
         local_values = msgspec.msgpack.encode((start_id, self._storage.url, has_probe))
         # Every rank adopts the values of rank 0.
@@ -293,15 +294,20 @@ class Checkpointer(Checkpoints):
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         self.is_asked_for = False
+        if state is None:
+            # This group writes no last checkpoint, but a periodic save may still be running.
+            with not_a_hang():
+                self._wait_for_save()
+            return
         with not_a_hang():
-            if state is not None and self._has_save_to_begin:
+            if self._has_save_to_begin:
                 self._begin_save(state(), is_last=True)
             self._wait_for_save()
-            if state is not None and self._should_save_again:
+            if self._should_save_again:
                 self._rename_writer()
                 self._begin_save(state(), is_last=True)
                 self._wait_for_save()
-        if state is not None and self._step_to_save is not None and self._rank == 0:
+        if self._step_to_save is not None and self._rank == 0:
             self._failure = report_last_save(self._step_to_save, self._latest_save)
 
     def _wait_for_save(self) -> None:

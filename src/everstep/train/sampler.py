@@ -409,14 +409,15 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def step_decided(self, decision: StepResult) -> None:
         if decision.committed:
             share = self._blocks.share
-            numbers = list(self._progress.blocks_of(decision.contributions, share))
-            if numbers and self._progress.global_batch_size is None:
+            block_numbers = list(self._progress.blocks_of(decision.contributions, share))
+            if block_numbers and self._progress.global_batch_size is None:
                 self._warn_if_groups_are_absent(decision.contributions)
-            self._progress.commit(numbers, decision.contributions, share)
+            self._progress.commit(block_numbers, decision.contributions, share)
         elif self._progress.may_be_last_step(self._epoch_count):
-            # A dead member keeps its slot until a step commits, but `check` refuses a last step
-            # that lacks that slot's blocks. The step would abort again and again. So reassign the
-            # slots among the remaining members. They all do so here, since they all see the abort.
+            # The `contributors` to the last committed step keep their slots, even if one has died.
+            # But `check` refuses the job's last step if it lacks a dead member's blocks, so that
+            # step would abort again and again. Emptying the list frees the slots for the remaining
+            # members. They all empty it here, since they all see the abort.
             self._progress.contributors = []
         self._blocks.step_decided(self._loop_epoch, is_left_out=decision.is_left_out)
 

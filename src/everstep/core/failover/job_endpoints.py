@@ -13,7 +13,7 @@ from everstep.core.types import OrderedSet, host_and_port
 
 ENDPOINTS_MAX = 64
 # `add_stable_addresses` keeps this many addresses, the newest ones.
-ABSENT_MAX = 16
+STABLE_ADDRESSES_MAX = 16
 
 
 class JobEndpoints:
@@ -35,19 +35,21 @@ class JobEndpoints:
     def is_of_this_job(self, view: View) -> bool:
         """Return whether the view's sender runs this job, and not another with its token and id.
 
-        An endpoint in common proves it, but one endpoint may have two spellings. Suppose agent A
-        has the endpoint "node0:29400", and B has "10.0.0.1:29400". A polls its endpoint, and that
-        reaches B, which listens at its own endpoint. Then both spellings name the same place.
+        An endpoint in common proves it. But one endpoint may have two spellings, such as
+        "node0:29400" and "10.0.0.1:29400". So there is a second proof: one agent polls its own
+        endpoint, and reaches an agent that listens at its own endpoint.
         """
         if any(endpoint in self._endpoints for endpoint in view.endpoints):
             return True
+        polled_address = view.asked_at
         if not view.is_answer:
-            # We are B if the sender has polled its own endpoint, and we listen at ours.
-            return view.asked_at in view.endpoints and self._config.is_at_endpoint
-        if view.asked_at not in self._endpoints:
+            has_sender_polled_its_endpoint = polled_address in view.endpoints
+            return has_sender_polled_its_endpoint and self._config.is_at_endpoint
+        have_we_polled_our_endpoint = polled_address in self._endpoints
+        if not have_we_polled_our_endpoint:
             return False
         if view.is_at_endpoint:
-            # We are A: we have polled our endpoint, and the sender listens at its own.
+            # The sender listens at its own endpoint, which completes the second proof.
             return True
         has_been_in_job = bool(self._config.remembered)
         # If this node is new, it accepts the sender: a new node may name any of the job's living
@@ -63,4 +65,4 @@ class JobEndpoints:
         """
         ports = {host_and_port(endpoint)[1] for endpoint in self._config.endpoints}
         kept = [address for address in new if host_and_port(address)[1] in ports]
-        return tuple(dict.fromkeys((*known, *kept)))[-ABSENT_MAX:]
+        return tuple(dict.fromkeys((*known, *kept)))[-STABLE_ADDRESSES_MAX:]

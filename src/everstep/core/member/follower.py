@@ -204,7 +204,8 @@ class Follower(ReplicaState):
     def _adopt_view(self, view: View) -> list[Effect]:
         """Take over the leader's state. Abort the collectives if the leader has aborted its own."""
         had_state = self.lineage is not None
-        if had_state and view.lineage is not None and view.lineage.step == self.step + 1:
+        is_view_at_next_step = view.lineage is not None and view.lineage.step == self.step + 1
+        if had_state and is_view_at_next_step:
             self.stopwatch.steps += 1
         gets_state = not had_state and view.lineage is not None
         has_fetched = self._has_reported(StateRecovered, view.quorum_id)
@@ -215,8 +216,8 @@ class Follower(ReplicaState):
             self._has_to_apply = True
         has_lost_state = had_state and view.evictions != self.evictions
         if has_lost_state:
-            # The leader's script may have got results in this attempt that this rank's script has
-            # yet to get. So keep the attempt's count of units (see `ReplicaState.given_in`).
+            # `_copy_fields` is about to overwrite `units`, so save that count. This rank's script
+            # must still get those units, since the leader's script may have got them already.
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
         is_new_round = view.round != self.round
         self._copy_fields(view)

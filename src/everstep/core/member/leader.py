@@ -169,8 +169,9 @@ class Leader(Replica):
 
     @property
     def _may_take_grant(self) -> bool:
-        # The followers no longer listen once all have left. Every rank must end with the same
-        # quorum, because it decides which group writes the last checkpoint.
+        # Every rank must end with the same quorum, since the quorum decides which group writes the
+        # last checkpoint. Once all ranks have left, the followers no longer listen, so a Grant
+        # would change the quorum on the leader alone.
         return super()._may_take_grant and not self.has_everyone_left
 
     # ---- what this rank's training thread calls
@@ -294,8 +295,8 @@ class Leader(Replica):
         """Act for the whole group, now that all ranks have reported. `event` is the last report."""
         match event:
             case ReadyToJoin():
-                followers = (reports[rank].recovery for rank in range(1, self.group_size))
-                self._lends_at = (self.config.recovery, *followers)
+                follower_addresses = (reports[rank].recovery for rank in range(1, self.group_size))
+                self._lends_at = (self.config.recovery, *follower_addresses)
                 runs_along = all(report.runs_along for report in reports.values())
                 return super().receive(ReadyToJoin(runs_along=runs_along), now)
             case BarrierEnded():
@@ -314,7 +315,8 @@ class Leader(Replica):
                 return super().receive(event, now)
             case Compared():
                 worst = _worst_difference(reports)
-                if self.has_left and worst.difference is Difference.NONE:
+                could_commit_step = worst.difference is Difference.NONE
+                if self.has_left and could_commit_step:
                     # The scripts have left the step, so it must not commit.
                     return []
                 return super().receive(worst, now)
