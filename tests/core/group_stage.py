@@ -63,14 +63,14 @@ class GroupStage(Stage):
     def do_ranks(self, size: str) -> None:
         self.size = int(size)
 
-    def do_start(self, *names: str, aborts_on_notice: bool = True) -> None:
+    def do_start(self, *names: str, proactive_recovery: bool = True) -> None:
         for name in names:
             config = ReplicaConfig(
                 replica_id=name.rstrip("'"),
                 nonce=name,
                 store=name,
                 expected_replicas=self._expected,
-                aborts_on_notice=aborts_on_notice,
+                proactive_recovery=proactive_recovery,
             )
             leader = Leader(config, self.size, self.now)
             actor = self.actors[name] = Actor(name, leader)

@@ -130,9 +130,9 @@ class Stage:
                 self._cut(actor)
 
     def do_start_passive(self, *names: str) -> None:
-        self.do_start(*names, aborts_on_notice=False)
+        self.do_start(*names, proactive_recovery=False)
 
-    def do_start(self, *names: str, aborts_on_notice: bool = True) -> None:
+    def do_start(self, *names: str, proactive_recovery: bool = True) -> None:
         for name in names:
             self._starts += 1
             replica_id = name.rstrip("'")
@@ -141,7 +141,7 @@ class Stage:
                 nonce=f"{name}/{self._starts}",
                 store=name,
                 expected_replicas=self._expected,
-                aborts_on_notice=aborts_on_notice,
+                proactive_recovery=proactive_recovery,
                 workers=self._workers_of(f"{name}/{self._starts}"),
             )
             self.actors[name] = Actor(name, Replica(config))

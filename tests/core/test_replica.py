@@ -378,7 +378,7 @@ def test_what_a_try_was_given_is_known_when_it_has_gone_with_the_state() -> None
 
 
 def test_where_a_notice_aborts_nothing_it_is_answered_as_ever() -> None:
-    replica = joined(aborts_on_notice=False)
+    replica = joined(proactive_recovery=False)
     replica.tell(Switch(FIRST.id, full_list(FIRST), genesis("h"), A))
     replica.tell(BarrierEnded(FIRST.id, (Claim(genesis("h"), 0), Claim(None, 0))))
     effects = replica.tell(Notice(ROUND))

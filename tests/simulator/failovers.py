@@ -254,7 +254,7 @@ class FailoverWorld(World):
             **others,
         )
         self.lighthouse.config = dataclasses.replace(self.lighthouse.config, min_replicas=1)
-        self.aborts_on_notice = True
+        self.proactive_recovery = True
         self.faults = PointWatch(self, Faults())
         self.life_type = life_type
         self._story = story or drawn_story

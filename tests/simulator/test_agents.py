@@ -50,7 +50,7 @@ def test_a_stopped_process_is_found_no_later_than_by_silence_alone(ranks: int) -
             log.fields["cause"] for log in world.lighthouse.logs if log.event == "member failed"
         ]
         assert causes[0] == Cause.SILENT.value
-        if world.aborts_on_notice:  # else the others may wait for it until their collective fails
+        if world.proactive_recovery:  # else the others may wait for it until their collective fails
             assert any(done.startswith("kill by fence") for done in world.faults.done)
 
 

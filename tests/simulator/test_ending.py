@@ -131,7 +131,7 @@ class EndingWorld(World):
 
     def _check_progress(self):
         patience_s = END_WITHIN_S * self.climate.patience
-        if not self.aborts_on_notice:
+        if not self.proactive_recovery:
             # Such members wait for a collective's timeout after each failure.
             patience_s += WITHOUT_NOTICES_S
         self._run_until(lambda: not self.living(), self.now + patience_s)
@@ -171,9 +171,9 @@ class TakesEveryGoodbyeForAFinish(Ending):
 
 
 class RelievesAddedGroups(Ending):
-    def as_joiner(self, member):
+    def with_has_returned(self, member):
         self.note_failure(member.id.replica_id)
-        return super().as_joiner(member)
+        return super().with_has_returned(member)
 
 
 class RelievesNobody(Ending):
@@ -182,11 +182,11 @@ class RelievesNobody(Ending):
 
 
 class KeepsTheOrderOfNames(Ending):
-    def as_joiner(self, member):
+    def with_has_returned(self, member):
         return member
 
     def relieved_in(self, quorum):
-        members = tuple(Ending.as_joiner(self, member) for member in quorum.members)
+        members = tuple(Ending.with_has_returned(self, member) for member in quorum.members)
         return super().relieved_in(Quorum(quorum.id, members))
 
 

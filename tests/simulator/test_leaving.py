@@ -71,7 +71,7 @@ def ends_in_time(seed: int, lighthouse: type[LighthouseMachine], *, is_stop: boo
         process_type=Hangs,
         lighthouse_type=lighthouse,
     )
-    world.aborts_on_notice = True
+    world.proactive_recovery = True
     world._run_schedule()
     assert world._run_until(lambda: any(it.hangs for it in world.living()), world.now + 60)
     world._run_until(lambda: False, world.now + 0.7 * seed)

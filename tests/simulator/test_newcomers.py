@@ -69,7 +69,7 @@ def steps_while_one_compiles(seed: int, lighthouse: type[LighthouseMachine]) -> 
         process_type=Compiles,
         lighthouse_type=lighthouse,
     )
-    world.aborts_on_notice = True
+    world.proactive_recovery = True
     outcome = world.run()
     assert outcome.verdict == "ok", str(outcome)
     (steps,) = [

@@ -75,7 +75,7 @@ def test_a_slow_group_becomes_whole_where_only_timeouts_end_collectives() -> Non
     world = World(
         0, groups=3, steps=8, climate=HEAVY, faults=Faults(), triggers=A_RETURN, runs_along=True
     )
-    world.aborts_on_notice = False
+    world.proactive_recovery = False
     outcome = world.run()
     assert outcome.verdict == "ok", str(outcome)
     assert len(world.lighthouse.rounds_opened()) == 1

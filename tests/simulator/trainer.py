@@ -129,7 +129,7 @@ class Trainer(Party):
             if not has_ended:
                 done(None)
 
-        if not self.replica.config.aborts_on_notice:
+        if not self.replica.config.proactive_recovery:
             self._world.after(COLLECTIVE_TIMEOUT_S, time_out)
         self._world.joined(self, quorum)
         collectives = self._world.collectives_of(self.rank)

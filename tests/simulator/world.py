@@ -135,7 +135,7 @@ class World:
         self.faults = Injector(self, faults, triggers)
         self.script = Script(seed, self.faults, is_sharded=is_sharded, optimizers=optimizers)
         self.rng.random()  # older seeds still mean what they meant
-        self.aborts_on_notice = random.Random(f"proactive {seed}").random() < 0.9
+        self.proactive_recovery = random.Random(f"proactive {seed}").random() < 0.9
         self.lighthouse = lighthouse_node_type(self, self._job_config())
         self.agents = Agents(self, are_there=agents)
         # the newest process of each replica_id; a group's leader
@@ -256,7 +256,7 @@ class World:
             nonce=name,
             store=name,
             expected_replicas=self.groups,
-            aborts_on_notice=self.aborts_on_notice,
+            proactive_recovery=self.proactive_recovery,
             workers=workers,
         )
         initial = Weights(value=self._starts)
@@ -357,7 +357,7 @@ class World:
         work_s = 2 * self.steps * sum(self.delays.compute)
         self._check_flapping()
         until = self.now + HEAL_LIMIT_S * self.climate.patience + work_s
-        if not self.aborts_on_notice:
+        if not self.proactive_recovery:
             until += WITHOUT_NOTICES_S
         if self.trouble is not Trouble.NONE:
             # Each joiner tries three times, and its setbacks cut the others' tries short.

@@ -203,7 +203,7 @@ class Engine:
             min_replicas=settings.min_replicas,
             init_sync=self._init_sync,
             start_step=self._last_step,
-            aborts_on_notice=settings.proactive_recovery,
+            proactive_recovery=settings.proactive_recovery,
             collective_timeout_s=settings.collective_timeout_s,
         )
 

@@ -58,7 +58,7 @@ class EverstepOptions:
     num_replica_groups: int | None = option(
         COUNT,
         "How many groups the first step waits for, on all nodes together.",
-        more_help="If nodes have ranks, those beyond this number are spares.",
+        more_help="If nodes have ranks, groups beyond this number are spares.",
         metavar="N",
         default_in_words="the groups of this node, if it is the only one",
     )

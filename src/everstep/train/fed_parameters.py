@@ -34,7 +34,7 @@ class FedParameters:
                 )
                 self._hooks.append(hook)
 
-    def find(self) -> set[int]:
+    def stop_and_find(self) -> set[int]:
         """Stop watching, and return the ids of the parameters that autograd has not reached."""
         for hook in self._hooks:
             hook.remove()

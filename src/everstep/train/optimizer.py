@@ -170,7 +170,7 @@ class Optimizer(torch.optim.Optimizer):
         wrapped_count = self._engine.modules.wrapped_so_far
         if wrapped_count == 0 or wrapped_count != self._modules_at_last_check:
             # `find` also removes the hooks that watch the parameters, so it is called in any case.
-            set_by_script = self._fed.find()
+            set_by_script = self._fed.stop_and_find()
             # Fed parameters are not checked, since their gradients are derived from those that a
             # wrapped module has averaged. Without a wrapped module, no parameter counts as fed.
             fed: set[int] = set() if wrapped_count == 0 else set_by_script

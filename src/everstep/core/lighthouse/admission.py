@@ -9,7 +9,7 @@ admitted (strangers.py), and that no other live process uses its replica_id.
 """
 
 from everstep.core.lighthouse import releases
-from everstep.core.lighthouse.eviction import tell_evicted
+from everstep.core.lighthouse.eviction import evict_without_event
 from everstep.core.lighthouse.failure_rounds import FailureRounds
 from everstep.core.lighthouse.founding import JOB_FINISHED
 from everstep.core.lighthouse.lighthouse_state import JobState
@@ -379,4 +379,4 @@ class Admission:
         evicted = of_member(
             EventKind.MEMBER_EVICTED, peer.member, quorum=self._state.current, evidence=detail
         )
-        return [*tell_evicted(self._state, peer.member, detail), evicted]
+        return [*evict_without_event(self._state, peer.member, detail), evicted]

@@ -72,7 +72,7 @@ class Ending:
         if has_finished:
             self.finished[member.replica_id] = member
 
-    def as_joiner(self, member: Member) -> Member:
+    def with_has_returned(self, member: Member) -> Member:
         """Return `member` with `has_returned` filled in, for a proposal."""
         return msgspec.structs.replace(member, has_returned=member.id.replica_id in self.failed)
 

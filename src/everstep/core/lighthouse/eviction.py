@@ -15,11 +15,11 @@ def evict(state: JobState, member: MemberId, detail: str) -> list[Effect]:
     """Publish the eviction as an event, and carry it out."""
     return [
         of_member(EventKind.MEMBER_EVICTED, member, evidence=detail),
-        *tell_evicted(state, member, detail),
+        *evict_without_event(state, member, detail),
     ]
 
 
-def tell_evicted(state: JobState, member: MemberId, detail: str) -> list[Effect]:
+def evict_without_event(state: JobState, member: MemberId, detail: str) -> list[Effect]:
     """Evict this incarnation for good (rule G7), and tell its process if that is connected.
 
     A stuck process ends. Any other one goes on under a new incarnation.

@@ -120,8 +120,8 @@ class Proposer:
             # A joiner that is *away* has stepped aside, and is not ready for another try.
             if is_still_busy or peer.is_away:
                 continue
-            # `as_joiner` notes in the Member whether its group returns after a failure.
-            added[member] = self._state.ending.as_joiner(peer.address)
+            # `with_has_returned` notes in the Member whether its group returns after a failure.
+            added[member] = self._state.ending.with_has_returned(peer.address)
         return added
 
     def _runs_release(self, joiner: Peer, job_releases: tuple[str, ...] | None) -> bool:

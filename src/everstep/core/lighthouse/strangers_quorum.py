@@ -11,7 +11,7 @@ that state a is b, or descends from it. The *served* state is that of the curren
 
 from everstep.core.branches import Branch
 from everstep.core.lighthouse import old_record, way_out
-from everstep.core.lighthouse.eviction import tell_evicted
+from everstep.core.lighthouse.eviction import evict_without_event
 from everstep.core.lighthouse.lighthouse_state import JobState, Stranger
 from everstep.core.messages import Effect, Log
 from everstep.core.types import Quorum
@@ -119,7 +119,7 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
     # The lost part of the record may have given the joiners' incarnations to other processes.
     # Evicting the joiners gives them new ones.
     for joiner in state.joiners:
-        out += tell_evicted(state, joiner, "the lighthouse takes over a running job")
+        out += evict_without_event(state, joiner, "the lighthouse takes over a running job")
     out += old_record.close_links(state, "the lighthouse takes over a running job: say Hello again")
     for hello in hellos:
         old_record.advance_ids_past(state, hello)

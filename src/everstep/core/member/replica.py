@@ -316,7 +316,7 @@ class Replica(ReplicaState):
             out += self._give_up_place()
         else:
             self.is_frozen = True
-            if self.quorum is not None and self.config.aborts_on_notice:
+            if self.quorum is not None and self.config.proactive_recovery:
                 out.append(Sever(self.quorum.id))
         out += self._link.send(Ready(message.round, self.report()))
         if self.wants_to_leave and self.lineage is None:

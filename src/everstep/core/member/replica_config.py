@@ -19,7 +19,7 @@ class ReplicaConfig:
     start_step: int = 0
     # Whether the lighthouse's Notice of a failure aborts the running collectives
     # (EVERSTEP_PROACTIVE_RECOVERY). If False, the member waits until they fail by themselves.
-    aborts_on_notice: bool = True
+    proactive_recovery: bool = True
     # The names that the agents gave to the group's processes, by rank.
     workers: tuple[str, ...] = ()
     # The script's file name, and the releases of Everstep that the group's ranks run.

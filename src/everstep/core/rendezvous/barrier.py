@@ -27,7 +27,7 @@ class Verdict(enum.Enum):
     """The barrier's decision: keep waiting, complete the round, or fail it."""
 
     WAIT = enum.auto()
-    COMPLETE = enum.auto()
+    ENOUGH = enum.auto()
     FAIL = enum.auto()
 
 
@@ -92,11 +92,11 @@ class Barrier:
         is_full = count >= spec.max_nodes
         has_survivors = bool(self.previous_ranks)
         if not self.absent and (is_full or has_survivors):
-            return Verdict.COMPLETE
+            return Verdict.ENOUGH
         if self.last_call_ends_at is None:
             wait_s = max(spec.last_call_s, RETURN_TIMEOUT_S) if self.absent else spec.last_call_s
             self.last_call_ends_at = now + wait_s
-        return Verdict.COMPLETE if now >= self.last_call_ends_at else Verdict.WAIT
+        return Verdict.ENOUGH if now >= self.last_call_ends_at else Verdict.WAIT
 
     def next_deadline(self) -> float | None:
         """Return the time at which `verdict` will change unless a node arrives or leaves."""

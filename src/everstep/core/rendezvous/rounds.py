@@ -97,7 +97,7 @@ class Rounds:
             self.barrier.clear()
             return []
         match self.barrier.verdict(self._round.shared_spec, now):
-            case Verdict.COMPLETE:
+            case Verdict.ENOUGH:
                 return self._choose(now)
             case Verdict.FAIL:
                 return self._fail()
