@@ -65,3 +65,39 @@ def test_a_group_that_returns_takes_over_a_configured_list_and_a_dtype():
     survivor, returned = run_groups(2, script, min_replicas=2)
     assert crashed
     assert_same_weights([survivor, returned])
+
+
+def adam(net, betas):
+    return torch.optim.Adam([{"params": net.parameters(), "betas": ConfiguredList(betas)}])
+
+
+def test_diloco_and_a_registered_optimizer_keep_such_settings_too(tmp_path):
+    def of_any_precision(parameters):
+        betas = ConfiguredList([0.9, ConfiguredList([0.95])])
+        return MomentumOfAnyPrecision(parameters, betas=betas, dtype=torch.float64)
+
+    for _start in range(2):
+        with es.Manager() as manager:
+            net = torch.nn.Linear(4, 1)
+            inner = of_any_precision(net.parameters())
+            diloco = es.DiLoCo(manager, net, inner, sync_every=1, outer_optimizer=of_any_precision)
+            es.Checkpointer(manager, tmp_path)
+            for _step in range(3):
+                inner.zero_grad()
+                net(torch.ones(2, 4)).mean().backward()
+                diloco.step()
+            last_step = manager.current_step()
+    assert last_step == 6
+    for optimizer in (inner, diloco.outer_optimizer):
+        (group,) = optimizer.param_groups
+        assert (group["betas"], group["dtype"]) == ([0.9, [0.95]], torch.float64)
+
+
+def test_an_edited_configured_list_that_the_checkpoint_overrules_is_named(tmp_path, caplog):
+    for betas in ([0.9, 0.95], [0.8, 0.95]):
+        with es.Manager() as manager:
+            net = torch.nn.Linear(4, 1)
+            model, optimizer = wrap(manager, net, adam(net, betas))
+            es.Checkpointer(manager, tmp_path)
+            make_step(model, optimizer, torch.ones(2, 4))
+    assert "betas=[0.8, 0.95] (the job has [0.9, 0.95])" in caplog.text

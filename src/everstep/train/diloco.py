@@ -25,6 +25,7 @@ from everstep.train.ddp import DistributedDataParallel
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 from everstep.train.optimizer_state import load_exactly
+from everstep.train.sendable_settings import sendable_state_dict
 
 Parameters = list[torch.nn.Parameter]
 
@@ -129,7 +130,7 @@ class DiLoCo:
         manager.register_state_dict_fn(
             f"{name}.inner",
             lambda state: load_exactly(optimizer, state),
-            lambda: optimizer.state_dict(),
+            lambda: sendable_state_dict(optimizer),
         )
         manager.register_state_dict_fn(f"{name}.agreed", self._load_agreed, self._save_agreed)
         manager.register(f"{name}.outer", self.outer_optimizer)

@@ -15,6 +15,8 @@ from typing import Any
 
 import torch
 
+from everstep.train.sendable_settings import as_builtin
+
 SETTINGS_SHOWN_MAX = 4
 
 # The attributes of torch's schedulers that are counters or derived values, and not settings.
@@ -103,6 +105,7 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
 
 def _flatten(name: str, value: object) -> Iterator[tuple[str, str]]:
     """Flatten a value into (name, text) pairs. Objects such as functions are left out."""
+    value = as_builtin(value)
     if isinstance(value, torch.Tensor) and value.numel() == 1:
         value = value.item()
     if isinstance(value, Mapping) and all(isinstance(key, str) for key in value):

@@ -32,6 +32,7 @@ from everstep.train import formats
 from everstep.train.members_group import MembersGroup
 from everstep.train.optimizer_state import load_exactly
 from everstep.train.script_loop import IsMain, Steps
+from everstep.train.sendable_settings import sendable_state_dict
 
 STEPS_MAX = 1 << 48
 
@@ -297,10 +298,12 @@ class Manager(FormerMethods):
                 "load_state_dict(). For plain values call manager.register_state_dict_fn(name, "
                 "load, save) (`everstep help ema`)"
             )
+        save: Callable[[], Any] = stateful.state_dict
         load: Callable[[Any], object] = stateful.load_state_dict
         if isinstance(stateful, torch.optim.Optimizer):
+            save = functools.partial(sendable_state_dict, stateful)
             load = functools.partial(load_exactly, stateful)
-        self._engine.register(name, stateful.state_dict, load, owner=stateful)
+        self._engine.register(name, save, load, owner=stateful)
         # If this group has just taken the job's state over, the new object has missed that load.
         # It is loaded now, or by this step's forward pass if that is still to come.
         self._engine.load_unless_forward_follows(name)

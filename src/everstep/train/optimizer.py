@@ -24,6 +24,7 @@ from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer_checks import check_optimizer, check_schedulers
 from everstep.train.optimizer_state import TensorSettings, load_state_of, name_of, state_of
 from everstep.train.script_schedulers import ScriptSchedulers
+from everstep.train.sendable_settings import as_builtin
 
 # `step()` advances the schedulers that were passed as `schedulers=`. A script that advances them
 # too gets a ConfigError, once it has done so this many times in a row.
@@ -377,7 +378,8 @@ def _itself(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
 def _plain_settings(group: dict[str, Any]) -> dict[str, Any]:
     """Return the settings of a parameter group that are numbers or lists, such as `lr`."""
     settings = {}
-    for name, value in group.items():
+    for name, given in group.items():
+        value = as_builtin(given)
         if name != "params" and isinstance(value, float | int | list | tuple):
             settings[name] = list(value) if isinstance(value, tuple) else value
     return settings

@@ -5,14 +5,12 @@ rank keeps its own part instead, as with a sharded model.
 """
 
 import sys
-from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 
-# Sequences of these types are saved and sent as they are (recovery/layout.py).
-_SENDABLE_SEQUENCES = (list, tuple, deque, range, str, bytes, bytearray)
+from everstep.train.sendable_settings import sendable_state_dict, with_own_dtypes
 
 
 def is_zero_redundancy(optimizer: torch.optim.Optimizer) -> bool:
@@ -72,40 +70,11 @@ def state_of(optimizer: Any) -> dict[str, Any]:
         # such as the learning rate only in the outer one.
         _copy_settings(optimizer, optimizer.optim)
         optimizer = optimizer.optim
-    state: dict[str, Any] = optimizer.state_dict()
-    if "param_groups" not in state:
-        return state
-    return {**state, "param_groups": [_sendable(group) for group in state["param_groups"]]}
-
-
-def _sendable(group: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy of the parameter group with settings that can be saved and sent.
-
-    A sequence of another library, such as Hydra's ListConfig, becomes a list. A dtype is left out:
-    training does not change it, so each process keeps the one of its script.
-    """
-    sendable = {}
-    for name, value in group.items():
-        if isinstance(value, Sequence) and not isinstance(value, _SENDABLE_SEQUENCES):
-            sendable[name] = list(value)
-        elif not isinstance(value, torch.dtype):
-            sendable[name] = value
-    return sendable
-
-
-def _with_own_dtypes(state: dict[str, Any], optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """Return the state with the dtypes that `_sendable` has left out, taken from the optimizer."""
-    if "param_groups" not in state:
-        return state
-    groups = [dict(group) for group in state["param_groups"]]
-    for group, own in zip(groups, optimizer.param_groups, strict=False):
-        group.update({name: value for name, value in own.items() if isinstance(value, torch.dtype)})
-    return {**state, "param_groups": groups}
+    return sendable_state_dict(optimizer)
 
 
 def load_state_of(optimizer: Any, state: dict[str, Any]) -> None:
     """Load what `state_of` has returned."""
-    state = _with_own_dtypes(state, optimizer)
     if is_zero_redundancy(optimizer):
         load_exactly(optimizer.optim, state)
         _copy_settings(optimizer.optim, optimizer)
@@ -127,7 +96,7 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> Non
     weights loses two thirds of its digits, and an integer counter becomes a float. torch also
     garbles strings in that state.
     """
-    optimizer.load_state_dict(state)
+    optimizer.load_state_dict(with_own_dtypes(state, optimizer))
     saved = state.get("state")
     if not isinstance(saved, Mapping):
         return
