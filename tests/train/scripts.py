@@ -364,7 +364,7 @@ class Worker:
             self.manager = manager
             presence = manager._engine._presence
             assert presence is not None
-            presence.group = FaultyGroup(presence.group, self)
+            presence.process_group = FaultyGroup(presence.process_group, self)
             model = es.DistributedDataParallel(manager, net, ranks="parts")
             commits = self.commits = Commits(manager)
             optimizer = es.Optimizer(manager, inner)

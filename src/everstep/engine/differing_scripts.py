@@ -53,7 +53,7 @@ def agree_to_give_up_optional(
     # `extremes(n)` is (n, -n), so that a minimum finds both the lowest and the highest n.
     numbers = [*flags, *extremes(own_reductions)]
     # `least` returns each number's minimum over all members. A flag stays 1 only if all set it.
-    minima = presence.group.least("which operations are needed", numbers)
+    minima = presence.process_group.least("which operations are needed", numbers)
     are_all_needed, have_all_differed_before, *own_reduction_extremes = minima
     if are_all_needed:
         return False
@@ -71,7 +71,7 @@ def blame_odd_script(
     if along.has_partial_members(quorum):
         # This always raises StepInterrupted. A partial member that differs steps aside.
         along.blame(operation)
-    group = presence.group
+    group = presence.process_group
     odd_ranks, what = comparison.find_odd_scripts(group, quorum.member_ids, operation)
     text = f"the scripts of the replica groups differ after step {presence.replica.step}: {what}. "
     if group.rank in odd_ranks:

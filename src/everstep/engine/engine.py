@@ -505,7 +505,7 @@ class Engine:
         self._handle_missing_entrance()
         if self._gate.sits_out:
             return
-        announcement = Announcement(numbers, lambda: self.presence.group)
+        announcement = Announcement(numbers, lambda: self.presence.process_group)
         self.stepper.append(announcement)
         self.stepper.end_unit(is_awaited=False)
         if waits:

@@ -168,7 +168,7 @@ class RankPresence(Presence):
                 return
             self._error = GroupFailed(f"this replica group has failed: {detail}")
             # `group` is the process group with the other replica groups.
-            self.group.abort(EVERY_QUORUM)
+            self.process_group.abort(EVERY_QUORUM)
             if self.siblings is not None:
                 self.siblings.abort()
             if self._current_fetch is not None:

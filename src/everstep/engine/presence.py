@@ -146,10 +146,10 @@ class Presence:
         self._client: LinkClient[ToMember] | None = None
         self._path_watch = PathWatch(self._describe_wait, self._report_unreachable)
 
-        # `group` and `transport` connect this rank with the same rank of the other groups. `group`
-        # is a process group, not the replica group. `_open_servers` replaces it once the host is
-        # known. `transport` carries the live state to and from joiners.
-        self.group = ProcessGroupWithVotes(GlooProcessGroup())
+        # These two connect this rank with the same rank of the other groups. `_open_servers`
+        # replaces the process group once the host is known. `transport` carries the live state to
+        # and from joiners.
+        self.process_group = ProcessGroupWithVotes(GlooProcessGroup())
         self.transport = transport_for(settings.recovery_transport)
         # Each member hosts a store. A quorum's members find each other in one of those.
         self._store: HostedStore | None = None
@@ -236,7 +236,7 @@ class Presence:
             device = torch.device("cuda", index)
             nccl = NcclProcessGroup(device, environ=self._settings.nccl_environment)
             group = ProcessGroupByDevice(group, nccl)
-        self.group = ProcessGroupWithVotes(group)
+        self.process_group = ProcessGroupWithVotes(group)
         place = Place(
             host=host,
             token=self._settings.token or b"",
@@ -297,7 +297,7 @@ class Presence:
         self.steps_file.close()
         if self._driver is not None:
             self._driver.close()
-        self.group.close()
+        self.process_group.close()
         self.transport.close()
         if self._store is not None:
             self._store.close()
@@ -339,7 +339,7 @@ class Presence:
                 case Sever(up_to):
                     # Abort the collectives of the quorum `up_to`, and of all older ones.
                     self._severed = up_to
-                    self.group.abort(up_to)
+                    self.process_group.abort(up_to)
                     if self._current_fetch is not None:
                         self._current_fetch.abort()
                 case Log():
@@ -494,5 +494,5 @@ class Presence:
             quorum = self.replica.quorum
             if not isinstance(error, EverstepError) and quorum is not None:
                 # This is a bug of ours. Abort the collectives, so nobody waits for this member.
-                self.group.abort(quorum.id)
+                self.process_group.abort(quorum.id)
             self.changed.notify_all()

@@ -63,7 +63,9 @@ class QuorumTransfers:
         dies, the lighthouse's Notice of that failure aborts the barrier. With the Manager's
         `proactive_recovery=False` a Notice does not abort it, so the barrier then has a timeout.
         """
-        self._presence.group.meet(is_patient=self._presence.replica.config.proactive_recovery)
+        self._presence.process_group.meet(
+            is_patient=self._presence.replica.config.proactive_recovery
+        )
 
 
 def ms_since(started_at: float) -> float:

@@ -1,6 +1,6 @@
 """Brings a rank into a new quorum, and lends the training state to that quorum's joiners.
 
-To *settle* is to build the quorum's process group (`presence.group`) and exchange claims, in which
+To *settle* is to build the quorum's process group (`presence.process_group`) and exchange claims, in which
 each member says which state it has (rank_claim.py). Some members, the *donors*, then *lend* their
 state: they let the joiners read the live tensors, without a copy. The joiners' side is in
 taking_over.py. If nobody has the state, it may come from a checkpoint (held_state.py). This file
@@ -112,7 +112,7 @@ class Recovery:
         if rank is None:
             # This member is no longer in the quorum.
             return
-        group = presence.group
+        group = presence.process_group
         if self.transfers.quorum is not None and round_ != self._round:
             # There has been a failure round. Its Notice usually aborts the old quorum's
             # collectives. If it has not, others may still wait for this member in one of them.

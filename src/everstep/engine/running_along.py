@@ -68,9 +68,9 @@ class RunningAlong:
     def without_partial_members(self, quorum: Quorum) -> tuple[ProcessGroupWithVotes, Quorum]:
         """Return views of the process group and the quorum that hide the partial members."""
         if self._begun is None or not self.has_partial_members(quorum):
-            return self._presence.group, quorum
+            return self._presence.process_group, quorum
         partial = self._begun.partial
-        return WholeMembers(self._presence.group, partial), quorum.without(partial)
+        return WholeMembers(self._presence.process_group, partial), quorum.without(partial)
 
     def step_begun(self, begun: Beginning) -> None:
         self._begun = begun if begun.partial else None
@@ -104,7 +104,7 @@ class RunningAlong:
         # A check waits until the donor reaches its vote and offers its state. If the donor's script
         # issued another reduction instead, each would wait for the other. So all members first
         # issue this empty collective, which raises at once if a member issues something else.
-        self._presence.group.least(END_OF_STEP, ())
+        self._presence.process_group.least(END_OF_STEP, ())
         if begun.partial.get(begun.rank) is Standing.CHECKING:
             self._catch_up.check(begun, self._donor_address(begun))
 
@@ -137,7 +137,7 @@ class RunningAlong:
         """
         begun = self._begun
         assert begun is not None
-        group = self._presence.group
+        group = self._presence.process_group
         text = bytearray(operation.encode()[:TEXT_BYTES].ljust(TEXT_BYTES))
         rows = group.allgather(torch.frombuffer(text, dtype=torch.uint8)).tolist()
         operations = [bytes(row).decode(errors="ignore").strip() for row in rows]

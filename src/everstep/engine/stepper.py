@@ -11,7 +11,7 @@ votes, and unequal_digests.py compares. This file keeps the order of the moves, 
 An *attempt* is one try at a step. A *unit* is the reductions whose results the script gets at once,
 such as those of one backward pass. The *journal* holds the attempt's units (journal.py).
 
-`presence.group` is the process group that connects this rank with the same rank of the other
+`presence.process_group` is the process group that connects this rank with the same rank of the other
 replica groups. But `presence.group_rank` and `presence.group_size` are about this replica group.
 
 When a member fails, the thread of the link to the lighthouse aborts the collectives, and the
@@ -419,7 +419,7 @@ class Stepper:
             return
         self.makes_optional = False
         self._journal.withdraw_optional()
-        if self._presence.group.rank == 0:
+        if self._presence.process_group.rank == 0:
             self._presence.log.warning(_OTHER_FORWARD_PASSES)
         raise StepInterrupted("the groups' scripts make different numbers of forward passes")
 

@@ -84,7 +84,7 @@ class Voter:
             return
         self._presence.timekeeper.wait_for_vote()
         numbers = encode_vote(vote, self._comparison.settings())
-        group = self._presence.group
+        group = self._presence.process_group
         # `vote.standing` says how far this group has copied the state. It is None unless the quorum
         # has partial members.
         if vote.standing is None:
@@ -136,7 +136,7 @@ class Voter:
 
     def weights_digest(self, begun: Beginning | None) -> int | None:
         """Return the digest of the part of the weights that this step compares, or None."""
-        is_alone_in_quorum = self._presence.group.size == 1
+        is_alone_in_quorum = self._presence.process_group.size == 1
         if is_alone_in_quorum or begun is None or self._along.is_partial:
             return None
         digest = self._comparison.digest(begun.attempt_id.step)
