@@ -38,9 +38,11 @@ class NcclProcessGroup(RebuiltProcessGroup):
     """The process group for tensors on `device`, this process's own GPU.
 
     A group of one member needs no NCCL. `even_alone` builds a communicator for it anyway, which is
-    how to try NCCL on one GPU. `environ` has the process's TORCH_* variables as they were before
-    the Manager changed them. The constructor raises ConfigError if NCCL cannot work, or would end
-    the process when a peer dies.
+    how to try NCCL on one GPU.
+
+    The constructor raises ConfigError if NCCL cannot work, or would end the process when a peer
+    dies. For that check, `environ` has the process's original TORCH_* variables. (The Manager sets
+    some of them itself: see `check_nccl`.)
 
     `abort` returns at once. The `wait` of an aborted operation raises later, when the kernels have
     stopped writing to its tensor.

@@ -32,7 +32,10 @@ class Command(NamedTuple):
 
 
 def command(*options: Option) -> Callable[[CommandFunction], Command]:
-    """Turn the decorated function into a Command. List that in COMMANDS and HEADINGS of cli.py."""
+    """Turn the decorated function into a Command.
+
+    A new command must also be listed in COMMANDS and HEADINGS of cli.py.
+    """
     return lambda function: Command(function, options)
 
 

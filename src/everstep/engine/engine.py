@@ -161,8 +161,8 @@ class Engine:
         if is_placed_by_launcher and has_lighthouse() and not dist.is_initialized():
             # The job has a lighthouse, but the agent may have started its workers as one
             # torch.distributed world, as torchrun does. They then have no replica group id to join
-            # with, so the agent must restart them as groups. In any other case the call below
-            # returns at once.
+            # with, so the agent must restart them as groups. The call returns at once if the
+            # workers were not started as one world.
             start_again_as_groups()
         settings = manager_settings(**self._arguments)
         self._settings = settings
@@ -210,9 +210,9 @@ class Engine:
     def end(self, error: BaseException | None, *, has_finished: bool = False) -> None:
         """Leave the job. `error` is the exception that ends the script, if one does.
 
-        `has_finished` tells the lighthouse that the training is complete. Once the older groups
-        have all said so, the lighthouse ends the groups that have *returned* (rejoined after a
-        failure). Those could otherwise train past the job's end (core/lighthouse/ending.py).
+        `has_finished` tells the lighthouse that the training is complete. A group that has
+        *returned* (rejoined after a failure) could train past the job's end. So the lighthouse ends
+        it once all members that started before it have finished (core/lighthouse/ending.py).
         """
         self._last_step = self.known_step()
         if self._optimizer_hook is not None:
@@ -712,7 +712,7 @@ class Engine:
         With `runs_modules`, all groups use the lowest-ranked group's module buffers in the call.
         """
         total, is_first_survivor = self._evaluator.run(
-            self._evaluator.next_name(self.current_step),  # `next_name` calls this method
+            self._evaluator.next_name(self.current_step),  # `next_name` calls `current_step()`
             batches,
             measure,
             copies=self.holdings.copies_of_all(),
@@ -921,12 +921,13 @@ class Engine:
         self._gate.turns.load_state_dict(state["turns"])
         if self.live_state.is_from_checkpoint:
             # `first_members` describes a history's first step, and a checkpoint begins a new
-            # history. The checkpoint's `makes_optional` is ignored too: it is False if the script
-            # made uneven passes, but the script may have been fixed since.
+            # history.
             self.uneven_passes.first_members = []
         else:
             self.uneven_passes.first_members = state.get("first_members", [])
             self._gate.entrances.load_state_dict(state.get("entrances", {}))
+            # A checkpoint's `makes_optional` is not loaded. It is False if the script made uneven
+            # passes, but the script may have been fixed since.
             if self._stepper is not None:
                 self._stepper.makes_optional = state.get("makes_optional", True)
         self.uneven_passes.are_announced = state.get("announces_passes", False)

@@ -1,8 +1,9 @@
 """Says what a difference between the members' weights means, and what the user is told of it.
 
-When the digests at a vote differ, the members compare all their weights (`Comparison.investigate`
-in comparison.py). That *investigation* ends in a `Finding`. The functions here only compute from
-what the members have exchanged, so every member arrives at the same verdict.
+At each vote the members compare digests of one *part* of the weights, taking the parts in turn.
+When the digests differ, the members compare all their weights (`Comparison.investigate` in
+comparison.py). That *investigation* ends in a `Finding`. The functions here only compute from what
+the members have exchanged, so every member arrives at the same verdict.
 """
 
 import dataclasses
@@ -92,10 +93,11 @@ def when_last_equal(
     each member, which is negative if the member knows no such step:
 
     - `first_steps`: when the member began to compare weights.
-    - `last_compared_steps`: when it last found the same part of the weights equal.
+    - `last_compared_steps`: when it last found this vote's part of the weights equal.
     - `levelled_steps`: when weights that differed by rounding were last made equal.
     """
-    # Members that round differently compare no digests, so `levelled_steps` takes precedence.
+    # Once the weights have been levelled, the members send no more digests of them. From then on,
+    # `last_compared_steps` is out of date.
     equal_at = max(levelled_steps) if max(levelled_steps) >= 0 else max(last_compared_steps)
     if equal_at >= 0:
         return equal_at, f"since a step between {equal_at} and {step}"

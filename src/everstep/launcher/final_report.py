@@ -95,10 +95,10 @@ class FinalReport:
         """Print how the job went. Return the exit code, given the restart policy's `code`."""
         if code not in (CODE_OK, CODE_DRAINED):
             self._print_failures()
-        if last_line := agent_notes.last_line(self._scratch):
-            sys.stderr.write(f"everstep: {last_line}\n")
-        if unsaved := agent_notes.unsaved(self._scratch):
-            sys.stderr.write(f"everstep: {unsaved}\n")
+        if workers_message := agent_notes.last_line(self._scratch):
+            sys.stderr.write(f"everstep: {workers_message}\n")
+        if why_checkpoint_is_missing := agent_notes.unsaved(self._scratch):
+            sys.stderr.write(f"everstep: {why_checkpoint_is_missing}\n")
         saved_step = agent_notes.saved_step(self._scratch)
         has_stopped_early = code in (CODE_OK, CODE_DRAINED) and not self._groups_with_closed_manager
         if saved_step is not None and has_stopped_early:
@@ -109,8 +109,8 @@ class FinalReport:
         # counts as a success, since a user who allows restarts expects failures.
         if self._groups_finished and code == CODE_DO_NOT_RESTART:
             code = CODE_OK
-        # `unsaved` says why the job's last checkpoint is missing. Such a job is no success.
-        if unsaved and code == CODE_OK:
+        # A job whose last checkpoint is missing is no success.
+        if why_checkpoint_is_missing and code == CODE_OK:
             return ExitCode.USER_CODE
         return code
 

@@ -79,8 +79,10 @@ class GroupRendezvous(NodeClient):
             # This describes the script and the command with which this node runs the group.
             launched=launched(agent.settings, group),
         )
-        # `group` is "" in a job without replica groups.
-        super().__init__(target, group or agent.settings.rendezvous.group, spec)
+        # `group` is "" in a job without replica groups. There the user may name the rendezvous,
+        # with `--rdzv-conf group=NAME`.
+        rendezvous_name = group or agent.settings.rendezvous.group
+        super().__init__(target, rendezvous_name, spec)
         self.group = group
         self._agent = agent
         self._on_event = on_event
@@ -183,7 +185,8 @@ class GroupRendezvous(NodeClient):
         for host in settings.meeting.reached_at():
             if host and not is_loopback(host):
                 return host
-        # The name is the last resort: if it resolves to loopback, the workers listen only there.
+        # This host's name is the last resort, because it may resolve to loopback. The workers
+        # would then listen only on loopback.
         return socket.getfqdn()
 
     def _exclude_this_node(self, why: str) -> None:
@@ -235,7 +238,8 @@ class GroupRendezvous(NodeClient):
             if not self.is_in(self.round):
                 events.append(self._round_over_event())
         except EverstepError as error:
-            # The link has failed for good, so there will be no next round either.
+            # `waiting` and `is_in` raise once the link has failed for good. There will then be no
+            # next round either.
             events.append(RoundOver(self.group, str(error)))
         return events
 

@@ -38,9 +38,11 @@ class Handover:
     def expects_successor(self, now: float) -> bool:
         """Return whether a group may still get ready to take over from the last members.
 
-        The first call that finds a joiner which is not ready yet begins the wait for that joiner.
+        The caller asks only while no joiner is ready to be proposed. The first call that finds a
+        joiner which may still enter begins the wait for joiners.
         """
-        joiners = filter(None, map(self._state.roster.of, self._state.joiners))
+        peers = map(self._state.roster.of, self._state.joiners)
+        joiners = (peer for peer in peers if peer is not None)
         # A joiner will not enter if it runs another release of Everstep (`kept_out_for`), or has
         # stopped trying to join (`stays_out_for`).
         if all(peer.kept_out_for or peer.heartbeat.stays_out_for for peer in joiners):
@@ -53,10 +55,11 @@ class Handover:
         return self._joiners_deadline is not None
 
     def stop_awaiting_joiners(self) -> None:
-        """Use up the leavers' one wait for joiners.
+        """Use up the one wait for joiners, since the leavers have already waited long enough.
 
-        A member is evicted if its slow first steps keep the leavers waiting too long (leaving.py).
-        That member comes back as a joiner. Without this call, the leavers would wait for it again.
+        Suppose a new member's first steps are so slow that the others cannot leave. The lighthouse
+        evicts the new member (leaving.py), and calls this method. The leavers may now be the last
+        members. When the evicted group comes back as a joiner, they do not wait for it again.
         """
         self._has_awaited_joiners = True
         self._joiners_deadline = None

@@ -55,14 +55,16 @@ class LinkState:
     def refused_as_stranger(self, message: Refused) -> list[Effect]:
         """Handle a refusal by a lighthouse that does not know this member's state or quorum.
 
-        The lighthouse closes the link. The member keeps its state, trains on if it can, and sends
-        another Hello on its next link. Only after such a refusal does a Hello list the member's
-        quorum, which may be all that the lighthouse lacks. So the user is warned only when the same
-        refusal comes twice.
+        The lighthouse closes the link. The member keeps its state, and trains on if it can.
+
+        An ordinary Hello does not list the members of the quorum. After this refusal, the next
+        Hello lists them, and the lighthouse may then accept it. So the user is warned only when the
+        same refusal comes twice.
         """
         out: list[Effect] = [replica_log.refused(message)]
         if self.stranger_because == message.detail:
             out += self.warn(message.detail)
+        # The reason must not be "", which means that the member was not refused.
         self.stranger_because = message.detail or message.code.value
         return out
 

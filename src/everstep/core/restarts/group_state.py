@@ -74,6 +74,7 @@ class GroupState(msgspec.Struct):
     # 150 has 50 and 150. Both are the maximum over the workers that have ended.
     steps: int = 0
     reached: int = 0
+    # The workers were sent SIGKILL.
     is_killed: bool = False
     # A worker has ended before the training was done: the group was drained, or had left the job.
     has_departed: bool = False
@@ -180,9 +181,10 @@ class GroupState(msgspec.Struct):
         return [StopWorkers(self.name, self.start_number, Stop.KILL)]
 
     def set_kill_deadline(self, within_s: float | None, config: RestartConfig, now: float) -> None:
-        """Apply an operator's timeout to workers that were asked to stop, and are not yet killed.
+        """Move a pending `kill_at`, since an operator has ordered a restart or a stop.
 
-        `within_s` can only bring the kill forward. Without it, `drain_timeout_s` applies if set.
+        If the order has a timeout, `within_s`, the kill can only come sooner. An order without a
+        timeout gives the workers `drain_timeout_s` from now, if that is set.
         """
         if self.kill_at is None:
             return

@@ -25,6 +25,12 @@ def waits(
     """Return the entries as plain JSON values."""
     config = state.config
     has_just_begun = way_out.has_just_begun(state, now)
+
+    def advice_for_operator(missed_group: str) -> str:
+        if has_just_begun:
+            return way_out.NOTHING_YET
+        return way_out.how_to_give_up(config, missed_group)
+
     return {
         "has_just_begun": has_just_begun,
         "waits": way_out.JUST_BEGUN if has_just_begun else _why_waiting(state, founding, now),
@@ -32,9 +38,7 @@ def waits(
             {
                 "group": group,
                 "for_s": round(max(0.0, now - since), 3),
-                "next": way_out.NOTHING_YET
-                if has_just_begun
-                else way_out.how_to_give_up(config, group),
+                "next": advice_for_operator(group),
             }
             for group, since in way_out.missed_groups(state, now).items()
         ],
