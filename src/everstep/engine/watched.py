@@ -70,7 +70,8 @@ class WatchedParameters:
     def layout(self, step: int) -> Layout:
         """Return the current layout. This is cheap unless something has changed.
 
-        To notice memory that has moved, it looks only at the part that `step` compares.
+        A parameter's values may have moved to another address, as after `module.to()`. That is
+        checked only for the part that is compared in `step`.
         """
         layout = self._layout
         if layout is not None and self._is_unchanged() and layout.is_current(step % layout.parts):

@@ -31,8 +31,9 @@ def progress_of(trainer: Any) -> Mapping[str, object]:
 
 
 def load_progress(trainer: Any, state: dict[str, Any]) -> None:
-    """Load what `progress_of` has returned in another group."""
-    for name, value in json.loads(state["state"]).items():
+    """Load `state`, which is what `progress_of` has returned in another group."""
+    trainer_state_fields = json.loads(state["state"])
+    for name, value in trainer_state_fields.items():
         setattr(trainer.state, name, value)
     for callback, attributes in zip(
         _stateful_callbacks(trainer), json.loads(state["callbacks"]), strict=True

@@ -83,8 +83,7 @@ class Standbys:
 class Starter:
     """Starts workers, and uses a standby if its environment fits. Any thread may call it.
 
-    `close` ends the standbys, and the thread that has started all workers. Workers that still run
-    die with that thread.
+    `close` ends the standbys. Workers that still run die then, too.
     """
 
     def __init__(self, python: str = sys.executable, standbys: Standbys | None = None) -> None:
@@ -156,7 +155,7 @@ class Starter:
     def _make_worker(
         self, interpreter: Interpreter, launch: Launch, fds: Descriptors
     ) -> WatchedProcess:
-        """Send GO to a waiting interpreter, which then becomes the worker."""
+        """Tell a waiting interpreter to become the worker."""
         # The worker's life counts from now, since a standby may have waited for hours.
         started_at = time.monotonic()
         interpreter.become_worker(launch, fds)

@@ -1,8 +1,10 @@
 """The caller's side of the handshake in peer_auth.py: connects to a listener of the same job.
 
 A `Call` reads the listener's random *nonce*, and sends a *hello* with its proof of the job token.
-Then it checks the listener's proof. `complete` waits for one Call. A thread that drives several
-Calls, or a Gate (gate.py), waits for them with `wait_for`.
+Then it checks the listener's proof. A `Badge` holds the credentials from which both proofs are
+computed. The listener's side of the handshake is a `Gate` (gate.py).
+
+`complete` waits for one Call. `wait_for` waits for several Calls and Gates at once.
 """
 
 import errno
@@ -129,6 +131,7 @@ class Call:
         badge = self._badge
         own_nonce = secrets.token_bytes(NONCE_BYTES)
         proof = badge.prove(CALLER, badge.about, listeners_nonce, own_nonce)
+        # `about` tells the listener who calls, and for what.
         hello = own_nonce + proof + badge.about
         # The socket takes all of it at once, since nothing was sent before.
         self.sock.send(HELLO_LENGTH.pack(len(hello)) + hello)

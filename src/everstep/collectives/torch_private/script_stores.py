@@ -1,16 +1,20 @@
 """Lets `es.restartable` end a function that waits for a TCPStore, and use the store afterwards.
 
-torch waits for a store in C++, where no signal ends the wait. So the wait for a store's server is
-moved into Python (`override_env_rendezvous`). Any other wait is ended by *severing* the store's
-connection, which means shutting down its socket. For that, inprocess/ finds the stores with
-`ports_of_stores`, and later repairs them with `reconnect_store`. These private names are used:
+torch waits for a store in C++, where no signal ends the wait. There are two kinds of wait:
+
+- A new store waits to connect to its server. `override_env_rendezvous` moves this wait into Python.
+- A connected store waits for an answer, as in `get`. inprocess/ ends this wait by *severing* the
+  store's connection, which means shutting down its socket. It finds the stores with
+  `ports_of_stores`, and later repairs them with `reconnect_store`.
+
+These private names are used:
 
 `_rendezvous_handlers`: a plain `init_process_group()` dials a store through the handler of
 "env://", and retries for half an hour if that store has gone. So we replace the handler, which
 the public `register_rendezvous_handler` refuses to do.
 
-`TCPStore.__init__` is replaced for a while: the original keeps trying to connect until its
-timeout, and no signal ends that wait.
+`TCPStore.__init__` is replaced within `override_env_rendezvous`, since the original keeps trying to
+connect until its timeout.
 """
 
 import contextlib

@@ -1,7 +1,8 @@
 """Ends a job once its members have left on purpose (rule G9 of docs/protocol.md).
 
-lighthouse.py asks here at each tick. A member that has said Goodbye is in JobState's `departed`,
-with whether it held the state then. One that was asked to leave is in `leaving`.
+lighthouse.py asks here at each tick, and so after nearly every message. A member that has said
+Goodbye is in JobState's `departed`, with whether it held the state then. One that was asked to
+leave is in `leaving`.
 
 The job is *finished* if one of its last members has reached the end of the training, and otherwise
 it is only stopped. The groups that still wait to join are told which of the two it is. How a
@@ -56,11 +57,7 @@ class JobEnd:
         if not state.current.members:
             # The last members have all left at one step boundary.
             return True
-        reports = state.round.reports if state.round is not None else ()
-        # A member counts as gone only if it has departed, is a suspect, or has reported that it has
-        # no state to train with. So this sum is an upper bound. The exact test comes last.
-        gone_at_most = len(state.departed) + len(state.suspects) + len(reports)
-        if gone_at_most < len(state.current.members):
+        if self._gone_at_most() < len(state.current.members):
             # Fast path: nearly every message gets here, so it must not iterate over the members.
             return False
         # At least one member must have said Goodbye while it held the state. If all holders have
@@ -76,11 +73,20 @@ class JobEnd:
             for m in members
         )
 
+    def _gone_at_most(self) -> int:
+        """Return an upper bound on the number of members that are gone.
+
+        A member that is gone has departed, is a suspect, or has answered the round without state.
+        """
+        state = self._state
+        reports = state.round.reports if state.round is not None else ()
+        return len(state.departed) + len(state.suspects) + len(reports)
+
     def _has_finished(self, member: MemberId) -> bool:
         """Return whether the member has said Goodbye with the state, and was not asked to leave.
 
-        That is taken to mean that its script has reached the end of the training. `Ending.finished`
-        is stricter: it also needs the Goodbye to say so.
+        That is taken to mean that its script has reached the end of the training, even if the
+        Goodbye does not say so.
         """
         has_left_with_state = self._state.departed.get(member, False)
         return has_left_with_state and member not in self._state.leaving
@@ -105,9 +111,9 @@ class JobEnd:
         earlier_finishers = state.ending.finished
         # If none of the last members has finished, the job counts as stopped, and not as finished.
         self._workers.job_ended([*finishers, *earlier_finishers] if finishers else (), now)
-        # The groups that still wait to get the state are refused, since the job is over. The
-        # exception is a joiner whose group has finished: its script trains a second time, so it
-        # stays a joiner, and waits for the other groups to begin again too.
+        # A joiner whose group has finished belongs to a script that trains a second time. It stays
+        # a joiner, and waits for the other groups to begin again too. Everybody else who waits to
+        # get the state is refused, since the job is over.
         all_finishers = {*finishers, *earlier_finishers}
         waiting = [member for member in self._joiners if member.replica_id not in all_finishers]
         waiting += [

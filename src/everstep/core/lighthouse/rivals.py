@@ -1,9 +1,9 @@
 """Lets the operator choose when a job has several training states (rule G12 of docs/protocol.md).
 
 The *served* state is that of the lighthouse's current quorum. A *stranger* is a process outside
-that quorum that keeps a state of its own (strangers.py). If a connected member holds the served
-state, and that does not descend from a stranger's state, the two are *rivals*. Both stay until the
-operator keeps one, with `everstep keep`.
+that quorum that keeps a state of its own (strangers.py). Suppose that a connected member holds the
+served state, and that the served state does not descend from a stranger's state. The two states are
+then *rivals*. Both stay until the operator keeps one, with `everstep keep`.
 
 States are compared by their *branch* (core/branches.py). `a.continues(b)` means that state a is b,
 or descends from it.
@@ -23,9 +23,9 @@ class Rivals:
     def __init__(self, state: JobState) -> None:
         self._state = state
         self._roster = state.roster
-        # The text that asks the operator to choose is built again only when the rivals' groups
-        # change, although its step numbers get out of date. Each new text would make the processes
-        # repeat their warning.
+        # `_choice_text` asks the operator to choose. The processes log a warning for each new text.
+        # So the text is built again only when the rivals' groups change, and not with every step.
+        # The step numbers in it may thus be out of date.
         self._rival_groups: list[list[str]] = []
         self._choice_text = ""
         self._has_warned = False
@@ -36,12 +36,13 @@ class Rivals:
         served = state.served
         if served is None or not state.strangers or not state.has_holder():
             return []
-        here = [
+        # A stranger *is here* if the lighthouse has heard from it recently.
+        rival_strangers = [
             stranger
             for stranger in state.strangers.values()
             if stranger.is_here(now) and not served.continues(stranger.branch)
         ]
-        if not here:
+        if not rival_strangers:
             return []
         holders = list(state.holders())
         step = max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders)
@@ -49,8 +50,8 @@ class Rivals:
         # The operator chooses a state by naming one of its groups. If a member and a stranger share
         # a name, `keep` picks the stranger. So the served state is not offered under that name.
         rivals = [Rival([name for name in names if name not in state.strangers], step)]
-        for branch in strangers_quorum.newest_branches(here):
-            reports = [s.hello.report for s in here if s.branch == branch]
+        for branch in strangers_quorum.newest_branches(rival_strangers):
+            reports = [s.hello.report for s in rival_strangers if s.branch == branch]
             names = [report.member.replica_id for report in reports]
             rivals.append(Rival(names, max(report.step for report in reports)))
         return rivals
@@ -91,8 +92,9 @@ class Rivals:
     def keep(self, group: str, now: float) -> list[Effect]:
         """Keep this group's state, as the operator has chosen.
 
-        The other states are marked as obsolete. Strangers with such a state drop it after their
-        next Hello. If a stranger's state is kept, the lighthouse adopts that stranger's quorum.
+        A stranger's state that has diverged from the kept state is marked as obsolete. The stranger
+        drops it after its next Hello. If `group` is a stranger, the served state is given up, and
+        the lighthouse adopts that stranger's quorum.
         """
         state = self._state
         if not self.can_keep(group, now):
@@ -102,8 +104,8 @@ class Rivals:
         kept = chosen.branch if chosen is not None else state.served
         assert kept is not None
         for stranger in state.strangers.values():
-            # Neither an ancestor nor a descendant of the kept state is marked here.
-            if not kept.continues(stranger.branch) and not stranger.branch.continues(kept):
+            has_diverged = not (kept.continues(stranger.branch) or stranger.branch.continues(kept))
+            if has_diverged:
                 # The stranger may enter a proposed quorum before its next Hello. So its branch is
                 # marked up to the newest quorum that it has heard of.
                 newest = stranger.hello.report.newest or stranger.branch.newest
@@ -112,6 +114,8 @@ class Rivals:
         # Remember only the strangers that hold the kept state or an ancestor of it. The others are
         # judged again at their next Hello.
         state.strangers = {n: s for n, s in state.strangers.items() if kept.continues(s.branch)}
+        # `missed` names the groups that may hold state outside the quorum. The choice is made,
+        # so the job stops waiting for them.
         state.missed.clear()
         if chosen is None:
             return [state.persist(), *out]

@@ -351,8 +351,9 @@ class Replica(ReplicaState):
 
     @property
     def _may_take_grant(self) -> bool:
-        # A script that has left during its vote makes no update, so the step must not commit.
-        return not (self.has_left and self.phase is Phase.VOTING)
+        # A Grant could commit the step, but a script that has left cannot update its weights.
+        has_left_during_vote = self.has_left and self.phase is Phase.VOTING
+        return not has_left_during_vote
 
     def _apply_action(self, grant: Grant) -> str:
         """Commit, abort or go on with the step. Return the name of that action, for the log.
@@ -468,8 +469,8 @@ class Replica(ReplicaState):
     def _drop_state(self) -> None:
         """Give up the state, which no longer counts. The member will fetch the others' state."""
         if self.lineage is not None:
-            # Remember how many units this rank's script has got. The scripts of the group's slower
-            # ranks must still get as many (`ReplicaState.given_in` says why).
+            # In a group of several ranks, a slower rank may not have handed all counted units to
+            # its script yet. It must still do so, and needs the count (`ReplicaState.given_in`).
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
             # The tensors of a member that was whole still hold its state, which is now outdated.
             self._has_older_state = not self.is_partial
@@ -494,8 +495,8 @@ class Replica(ReplicaState):
         self.partial = dict.fromkeys(self.plan.partial, Standing.ENTERED)
         if self.is_partial and self._is_below_minimum(self.quorum):
             # Too few whole members are left to commit a step. So this partial member steps aside,
-            # and joins again without running along (P1). It reports LATE, because that setback
-            # never keeps a group out.
+            # and joins again without running along (P1). It gives LATE as the reason, since any
+            # other setback would count towards the limit at which a group gives up joining.
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
             return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
@@ -571,8 +572,14 @@ class Replica(ReplicaState):
         # The ballot says whether a group that has not joined yet wants to read this group's state.
         self.is_state_requested = ballot.is_asked
         weights = None if self.is_partial else ballot.weights
-        standing = standing_to_send(ballot, is_partial=self.is_partial) if self.partial else None
+        standing = None
+        if self._quorum_has_partial_members:
+            standing = standing_to_send(ballot, is_partial=self.is_partial)
         return VoteCast(self.quorum.id, self.vote, self.voted_for, weights, standing)
+
+    @property
+    def _quorum_has_partial_members(self) -> bool:
+        return bool(self.partial)
 
     def _may_vote(self) -> bool:
         is_interrupted = self.is_frozen or self.is_in_doubt
@@ -612,7 +619,7 @@ class Replica(ReplicaState):
             self._commit()
         else:
             self._abort(self.attempt + 1)
-        if self.partial:
+        if self._quorum_has_partial_members:
             self._note_standings(event)
         assert self.quorum is not None
         proposal = self._proposals.agreed_in(event, self.quorum)

@@ -61,19 +61,22 @@ def leaves(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, object]
 def _is_flattened(items: Sequence[object]) -> bool:
     """Return whether `leaves` descends into this list or tuple.
 
-    It does if there is a tensor at any depth. For a list, it also does if an item is a mapping, or
-    is itself flattened. So `[1, 2]` and `({"lr": 1},)` are leaves, while `[{"lr": 1}]` and
-    `(1, [tensor])` are flattened.
+    `[{"lr": 1}]` and `(1, [tensor])` are flattened, while `[1, 2]` and `({"lr": 1},)` are leaves.
     """
-    is_list = isinstance(items, list)
-    if is_list and any(isinstance(item, Mapping) for item in items):
-        return True
-    for item in items:
-        for path, value in leaves(item):
-            is_item_flattened = bool(path)
-            if isinstance(value, torch.Tensor) or (is_list and is_item_flattened):
-                return True
-    return False
+    if isinstance(items, tuple):
+        return any(_has_tensor_at_any_depth(item) for item in items)
+    return any(
+        isinstance(item, torch.Tensor | Mapping) or _has_inner_leaves(item) for item in items
+    )
+
+
+def _has_tensor_at_any_depth(value: object) -> bool:
+    return any(isinstance(leaf, torch.Tensor) for _, leaf in leaves(value))
+
+
+def _has_inner_leaves(value: object) -> bool:
+    """Return whether `leaves` splits the value up. A value that stays whole has the path ()."""
+    return any(path != () for path, _ in leaves(value))
 
 
 def shard_of(tensor: torch.Tensor) -> Shard:
