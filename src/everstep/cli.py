@@ -1,8 +1,8 @@
 """The `everstep` command: its entry point, and the subcommands that run something on this machine.
 
-`everstep --help` lists those under the heading "run". The subcommands under "look" are in
-commands/queries.py, and those under "act" in commands/orders.py. `run` and `config` have their own
-parser, in launcher/command_line.py.
+`everstep --help` has three headings. The subcommands under "run" are in this file, those under
+"look" in commands/queries.py, and those under "act" in commands/orders.py. `everstep run` and
+`everstep config` have their own parser, in launcher/command_line.py.
 
 Each function imports what it needs only when it runs, so that `--help` answers at once.
 """

@@ -84,14 +84,14 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             )
         started_at = time.monotonic()
         group = self._new_group(membership)
-        # Gloo's build sends our payload to the other members, and collects all in `payloads`.
+        # Gloo's build replaces this list with the payloads of all members. NCCL's leaves it alone.
         group.payloads = [payload]
         with self._lock:
             self._check_may_build(membership.quorum_id)
             self._newest_quorum_id = membership.quorum_id
             self._building = group
         if self._remove_fork_guard is None:
-            self._remove_fork_guard = fork_guard.guard(self._fds_in_child)
+            self._remove_fork_guard = fork_guard.guard(self._abandon_in_child)
         try:
             self._start_helper(lambda: _build_and_clean_up(group))
             _await_build(group)
@@ -100,14 +100,13 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             group.cut()
             raise
         finally:
-            aborted = self._make_current(group)
-        # `aborted` has the earlier groups that were aborted. Wait for their operations here, since
-        # the caller may reuse their tensors next. Freeing the groups can go on in the background.
-        if aborted:
-            _drain(aborted)
-            self._start_helper(lambda: _take_down(aborted))
-        # The new group has not become current if its build has failed or was aborted.
+            aborted_predecessors = self._make_current_if_usable(group)
+        if aborted_predecessors:
+            # Wait for their operations here, since the caller may reuse the tensors next.
+            _drain(aborted_predecessors)
+            self._start_helper(lambda: _take_down(aborted_predecessors))
         if self._current is not group:
+            # The build has failed, or was aborted.
             raise group.failure()
         _log.debug(
             "quorum %s: rank %d of %d, connected in %.1f ms",
@@ -154,7 +153,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
     def wires(self) -> Wires:
         wires = None if self._current is None else self._current.wires
         if wires is None:
-            # The base class raises LocalProtocolError.
+            # This raises LocalProtocolError.
             return super().wires
         wires.check()
         return wires
@@ -188,7 +187,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         if self._building is not None or is_outdated:
             raise LocalProtocolError(f"quorum {quorum_id} does not follow {self._newest_quorum_id}")
 
-    def _make_current(self, group: QuorumGroup[Any]) -> list[QuorumGroup[Any]]:
+    def _make_current_if_usable(self, group: QuorumGroup[Any]) -> list[QuorumGroup[Any]]:
         """Make the group current if it is usable. Return the aborted groups that it replaces."""
         with self._lock:
             self._building = None
@@ -205,7 +204,11 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         helper.start()
         self._helpers.append(helper)
 
-    def _fds_in_child(self) -> Iterable[int]:
+    def _abandon_in_child(self) -> Iterable[int]:
+        """Keep a forked child from freeing the groups. Return the descriptors that it must release.
+
+        Freeing a group would wait for threads that only the parent has.
+        """
         groups = [g for g in (self._building, self._current, *self._previous) if g is not None]
         for group in groups:
             group.leak_in_child()

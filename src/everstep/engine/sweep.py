@@ -1,9 +1,9 @@
 """Keeps the progress of a sweep, and decides whether another one follows.
 
-A joiner that copies the state while the others train makes *sweeps* (catching_up.py). A sweep goes
-through the large tensors once, and replaces the *chunks*, ranges of their bytes, that differ from
-those of the member that it copies from. It may take several steps, with one fetch in each. A
-fetch's `Pieces` records which chunks it has found equal, and which it has fetched.
+A joiner copies the state from a member, its *donor*, while the others train (catching_up.py). The
+large tensors are divided into *chunks* of bytes. A *sweep* goes through all chunks once, and
+replaces those that differ from the donor's. A sweep may take several steps, with one fetch in each.
+A fetch records in its `Pieces` which chunks were equal, and which were fetched.
 """
 
 import dataclasses

@@ -69,10 +69,10 @@ class Voter:
         *,
         must_be_no: bool,
     ) -> None:
-        """Hand in this rank's ballot. If that completes this group's vote, start its allreduce.
+        """Hand in this rank's ballot. If that completes this group's vote, exchange the votes.
 
-        `journal` holds the attempt's reductions. The machine sets `must_be_no` if the quorum is
-        too small. Raises StepInterrupted if a collective fails.
+        `begun` identifies the attempt, and `journal` holds its reductions. The machine sets
+        `must_be_no` if the quorum is too small. Raises StepInterrupted if a collective fails.
         """
         objection = attempt.objection
         if must_be_no and not objection:
@@ -135,7 +135,10 @@ class Voter:
         )
 
     def weights_digest(self, begun: Beginning | None) -> int | None:
-        """Return the digest of the part of the weights that this step compares, or None."""
+        """Return the digest of the part of the weights that this step compares, or None.
+
+        `begun` is None between two attempts.
+        """
         is_alone_in_quorum = self._presence.process_group.size == 1
         if is_alone_in_quorum or begun is None or self._along.is_partial:
             return None

@@ -29,6 +29,7 @@ class Piece:
     def __init__(
         self, parameter: Tensor, values: Tensor, size: int, byte_range: slice, *, is_on_host: bool
     ) -> None:
+        """`values` is the parameter itself, or this rank's shard if the parameter is sharded."""
         self._parameter = parameter
         self._byte_range = byte_range
         self._address = values.data_ptr()
@@ -89,8 +90,8 @@ class Layout:
 
     def __init__(self, watched: Sequence[Watched], parts_max: int, host: str) -> None:
         self.watched = tuple(watched)
-        # Members with the same layout have the same texts, and the same digest of them. The first
-        # text says within how many steps all weights are compared. Then comes one text for each
+        # The texts describe the layout, so that members can compare their layouts. The first says
+        # that all weights are compared within `parts_max` steps. Each other text describes one
         # parameter.
         self.texts = (f"within={parts_max}", *map(str, watched))
         self.digest = xxhash.xxh3_64_intdigest("\n".join(self.texts).encode())

@@ -3,7 +3,8 @@
 1. Evidence of a failure opens a round. The lighthouse sends Notice, which *freezes* the members:
    they abort their collectives and wait.
 2. It collects a Ready from each member. A member that seems to have failed is a *suspect*, and is
-   not waited for. A suspect that answers all the same is cleared (suspects.py).
+   usually not waited for. The exception is a network outage that has silenced all members at once.
+   A suspect that answers is cleared (suspects.py).
 3. decision.py counts the answers, and grant.py sends Grant with the survivors' quorum.
 
 The *known* members are those of the current quorum and of all outstanding proposals (proposals.py).
@@ -66,20 +67,22 @@ class FailureRounds:
             return evict(state, member, "contact was lost while it waited to join: " + detail)
         out = note_suspect(state, member, cause, detail)
         if not state.is_current(member):
-            # It is only in a proposal. The members have not adopted that yet, as far as is known.
-            out += evict(state, member, "suspected while joining: " + detail)
-        if state.round is not None:
-            state.round.reports.pop(member, None)
-            state.round.unanswered.discard(member)
-            if state.is_current(member):
-                # The suspect may be alive. If it answers this Notice in time, it is cleared.
-                out += self._notice([member], cause, detail)
-            out += self.try_grant(now)
-        elif state.is_current(member):
-            out += self.open_round((member,), cause, detail, now)
-        else:
-            out += self._proposer.propose(now)
-        return out
+            return out + self._evict_proposed_joiner(member, detail, now)
+        if state.round is None:
+            return out + self.open_round((member,), cause, detail, now)
+        _drop_from_round(state.round, member)
+        # The suspect may be alive. If it answers this Notice in time, it is cleared.
+        out += self._notice([member], cause, detail)
+        return out + self.try_grant(now)
+
+    def _evict_proposed_joiner(self, joiner: MemberId, detail: str, now: float) -> list[Effect]:
+        """Evict a suspect that is only in a proposal, which no member is known to have adopted."""
+        state = self._state
+        out = evict(state, joiner, "suspected while joining: " + detail)
+        if state.round is None:
+            return out + self._proposer.propose(now)
+        _drop_from_round(state.round, joiner)
+        return out + self.try_grant(now)
 
     def _add_evidence(self, suspect: MemberId, cause: Cause, now: float) -> list[Effect]:
         """Act on more evidence against a member that is a suspect already."""
@@ -164,20 +167,12 @@ class FailureRounds:
         if member in state.stuck:
             # Its training thread makes no progress. Only its link thread has answered.
             return []
-        # This must come before the member's suspicion is cleared, since it checks that every member
-        # is a suspect.
+        # `_others_if_all_silent` needs this member to be a suspect still, so it comes first.
         silent = self._others_if_all_silent(member)
         if member in state.known_members:
             out += clear_suspicion(state, member, "it answered the round")
         state.round.reports[member] = report
-        # The answer may show that the members have adopted a proposal. The round then has to hear
-        # from the members of that quorum.
-        if (
-            report.has_state
-            and report.quorum_id is not None
-            and self._proposer.note_adoption(report.quorum_id, out)
-        ):
-            out += self._await_missing_answers()
+        out += self._follow_adoption(report)
         state.round.unanswered.discard(member)
         # After a network outage, the first member to answer must not get a Grant that evicts all
         # the others. So the round waits another heartbeat timeout for them.
@@ -188,10 +183,21 @@ class FailureRounds:
             out.append(Log("all were silent; the others get as long to come back", fields))
         return out + self.try_grant(now)
 
+    def _follow_adoption(self, report: Report) -> list[Effect]:
+        """If the answer shows that a proposal was adopted, extend the round to that quorum."""
+        if not report.has_state or report.quorum_id is None:
+            return []
+        out: list[Effect] = []
+        has_quorum_changed = self._proposer.note_adoption(report.quorum_id, out)
+        if has_quorum_changed:
+            out += self._await_missing_answers()
+        return out
+
     def give_up_waiting(self, now: float) -> list[Effect]:
         """Suspect the members that have not answered, now that the round's deadline has passed."""
         state = self._state
         assert state.round is not None
+        # The round may stay open, so it needs a new deadline.
         state.round.deadline = now + state.config.heartbeat_timeout_s
         out: list[Effect] = []
         # After a restart of the lighthouse, members still get their full timeout to reconnect.
@@ -324,3 +330,9 @@ class FailureRounds:
     def _grant(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
         """Close the round with a Grant, and make the proposal that the round has held up."""
         return close_round(self._state, survivors, now) + self._proposer.propose(now)
+
+
+def _drop_from_round(open_round: OpenRound, member: MemberId) -> None:
+    """Forget the member's answer, or stop waiting for it."""
+    open_round.reports.pop(member, None)
+    open_round.unanswered.discard(member)

@@ -4,7 +4,7 @@ That is called *fencing* (rule G7a of docs/protocol.md). It ends a silent or stu
 not end by itself.
 
 A Grant puts the suspects that it evicts into JobState's `left_out`, and lighthouse.py calls
-`fence_left_out` at each tick. An agent that is not connected then gets its order when it returns.
+`fence_left_out` at each tick. A disconnected agent gets its order when it reconnects.
 """
 
 from collections.abc import Iterable
@@ -24,15 +24,19 @@ def fence_left_out(state: JobState, book: WorkerBook, incidents: Incidents) -> l
     """Have agents kill the members that the last Grant left out, unless they have restarted."""
     out: list[Effect] = []
     for member, cause in state.left_out.items():
+        # The group may restart only after the job has finished. Remember its name, so that it can
+        # be refused then (late_restarts.py).
         book.late_restarts.left_out.add(member.replica_id)
-        if cause not in NOT_FENCED:
-            workers = _workers_to_kill(state, book, member)
-            # A superseded member's group has started again, so it must not be reported as lost.
-            if cause is not Cause.SUPERSEDED:
-                incidents.note_how_others_went_on(member)
-            # The book keeps the order to kill, in case an agent is not connected now.
-            living_workers = book.condemn(workers, state.history)
-            out += _fence(book, living_workers)
+        if cause in NOT_FENCED:
+            continue
+        workers = _workers_to_kill(state, book, member)
+        has_group_restarted = cause is Cause.SUPERSEDED
+        if not has_group_restarted:
+            # This call also reports the member's node as lost if the node's agent is missing.
+            incidents.note_how_others_went_on(member)
+        # The book keeps the order to kill, in case an agent is not connected now.
+        living_workers = book.condemn(workers, state.history)
+        out += _fence(book, living_workers)
     state.left_out.clear()
     return out
 

@@ -1,4 +1,4 @@
-"""Decides when the lighthouse goes on from the quorum of strangers, and makes that change.
+"""Decides when a quorum that strangers report becomes the current one, and makes that change.
 
 A *stranger* is a process outside the quorum whose training state may be the job's newest
 (strangers.py). To *adopt* the strangers' quorum is to make it the current one in the lighthouse's
@@ -24,20 +24,25 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
     """
     strangers = list(state.strangers.values())
     if state.served is not None:
-        # Strangers may replace the served state only if it does not descend from their state.
-        # And all members in the record must first have failed to reconnect in time.
+        # Ignore the strangers whose state is the served state, or an ancestor of it.
         strangers = [s for s in strangers if not state.served.continues(s.branch)]
+        # The served state is kept while any member in the record may still reconnect.
         if not strangers or not _are_all_members_overdue(state, now):
             reason = "the lighthouse waits for the groups of the newest quorum that it knows"
-            return None, way_out.describe_missed(state, now) or reason
+            return None, _explain_wait(state, now, reason)
     branch = newest_branches(strangers)[0]
     quorum = quorum_of(state, branch)
-    if quorum is None or not _is_complete(state, quorum, branch, now):
-        reason = (
-            f"the lighthouse goes on from quorum {branch.newest} "
-            "once it has heard from all of that quorum's members"
-        )
-        return None, way_out.describe_missed(state, now) or reason
+    members_unheard = (
+        f"the lighthouse goes on from quorum {branch.newest} "
+        "once it has heard from all of that quorum's members"
+    )
+    if quorum is None:
+        return None, _explain_wait(state, now, members_unheard)
+    # A majority is not enough: one absent member may have gone on alone, and hold a newer state.
+    absent = _first_absent_group(state, quorum, now)
+    if absent is not None:
+        state.note_missed(absent, now, branch)
+        return None, _explain_wait(state, now, members_unheard)
     came_at = min(stranger.came_at for stranger in strangers)
     is_in_record = state.has_issued(branch.lighthouse, branch.newest)
     # If the record knows the strangers' quorum, other groups may have trained on without them,
@@ -71,8 +76,13 @@ def quorum_of(state: JobState, branch: Branch) -> Quorum | None:
     return next((q for q in quorums if q is not None and q.id == branch.newest), None)
 
 
+def _explain_wait(state: JobState, now: float, general_reason: str) -> str:
+    """Return a text about the groups in `state.missed`, or `general_reason` if none is missed."""
+    return way_out.describe_missed(state, now) or general_reason
+
+
 def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:
-    """Return whether a group that nobody has named may still connect with a newer state.
+    """Return whether a group outside this quorum may still connect with a newer state.
 
     Suppose that A and B train, and B is cut off. A goes on, C joins it, and then A dies and the
     record is lost. B connects with the quorum of A and B, and cannot know that C has a newer
@@ -91,20 +101,14 @@ def _are_all_members_overdue(state: JobState, now: float) -> bool:
     return all(deadline is not None and now >= deadline for deadline in deadlines)
 
 
-def _is_complete(state: JobState, quorum: Quorum, branch: Branch, now: float) -> bool:
-    """Return whether every member of the quorum is here as a stranger, or gone for certain.
-
-    A majority is not enough, because an absent member may have gone on alone, and hold a newer
-    state. The check stops at the first member that is neither here nor gone, and adds that
-    member's group to `state.missed`.
-    """
+def _first_absent_group(state: JobState, quorum: Quorum, now: float) -> str | None:
+    """Return the quorum's first group that is neither here as a stranger nor gone for certain."""
     for member in quorum.member_ids:
         stranger = state.strangers.get(member.replica_id)
         is_here = stranger is not None and stranger.is_here(now)
         if not is_here and member.replica_id not in state.gone:
-            state.note_missed(member.replica_id, now, branch)
-            return False
-    return True
+            return member.replica_id
+    return None
 
 
 def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:

@@ -4,7 +4,7 @@ Two classes build on ReplicaState. Replica (replica.py) adds the rules that reac
 Follower (follower.py) is for the other ranks of a group, and copies the fields from rank 0.
 
 After the fields come the methods: simple questions, what the training thread does next, what the
-member tells others, how its time is counted, and the changes of which the rules are made.
+member tells others, how its time is counted, and the state changes that the rules call.
 
 The top of replica.py explains the words *frozen*, *barrier*, *settled* and *in doubt*. Labels such
 as L2 and T1 name rules in docs/protocol.md. In the comments on the fields, "it" is this member.
@@ -63,8 +63,7 @@ BEATS_MISSED = 4
 THE_LIGHTHOUSE = "the lighthouse"
 # A member keeps this many member lists, so that the lighthouse may send only differences.
 LISTS_KEPT_MAX = 16
-# The maximum number of peers that a Hello names. A member sends its whole quorum only after the
-# lighthouse has refused it as a stranger.
+# The maximum number of names in `Hello.peers`.
 PEERS_NAMED_MAX = 16
 
 
@@ -140,9 +139,9 @@ class ReplicaState:
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # It reports no state, but may have voted: it has run along (P1), or has dropped weights
-        # that differed. This is sent as `Report.has_dropped`. Otherwise the lighthouse would
-        # conclude that this member has never voted, and so that its quorum has committed no step.
+        # It holds no state, but may have voted: it has run along (P1), or has dropped weights that
+        # differed. Without this flag (`Report.has_dropped`), the lighthouse would conclude that
+        # this member has never voted, and that its quorum has therefore committed no step.
         self.may_have_voted_without_state = False
 
         self._init_end()
@@ -199,7 +198,8 @@ class ReplicaState:
         self.stopwatch = Stopwatch()
         # The newest failure round that `book` has seen.
         self._round_booked = NO_ROUND
-        # The latest report of a fetch. Heartbeats carry it until `_recovery_until`.
+        # The latest report on its *fetch*, the copying of the state from another member.
+        # Heartbeats carry the report until `_recovery_until`.
         self._recovery: RecoveryReport | None = None
         self._recovery_until = 0.0
         # The training thread sets the next three fields without the lock.
@@ -353,14 +353,18 @@ class ReplicaState:
         # after a failure keeps its first value, however few members are left.
         is_first_vote = self.vote is None
         lacks_members = is_first_vote and self._is_below_minimum(quorum)
-        if lacks_members and not self._proposals and not self.is_relieved:
-            return Wait(
-                f"{len(self.whole_members)} replica groups are fewer than "
-                f"min_replicas={self.min_replicas}"
-            )
-        # A quorum below `min_replicas` cannot commit, but votes no if a new quorum is proposed. The
-        # vote lets the joiners in, since a proposal is adopted even if the step aborts (T4).
-        return Vote(quorum, must_be_no=lacks_members)
+        if not lacks_members:
+            return Vote(quorum, must_be_no=False)
+        if self._proposals:
+            # The step must abort. The vote still adopts the proposal, which lets joiners in (T4).
+            return Vote(quorum, must_be_no=True)
+        if self.is_relieved:
+            # A relieved member needs no others. It leaves the job when it hands in its ballot.
+            return Vote(quorum, must_be_no=True)
+        return Wait(
+            f"{len(self.whole_members)} replica groups are fewer than "
+            f"min_replicas={self.min_replicas}"
+        )
 
     def beginning(self) -> Beginning:
         """Describe an attempt that this group would begin now."""
@@ -430,6 +434,7 @@ class ReplicaState:
             init_sync=config.init_sync,
             start_step=config.start_step,
             workers=config.workers,
+            # The whole quorum is sent only after a refusal of this member as a stranger.
             quorum=self.quorum if self._link.stranger_because else None,
             gone=tuple(self._suspects)[:NAMES_MAX] if self.quorum is not None else (),
             script=config.script,
@@ -447,8 +452,8 @@ class ReplicaState:
         if self._link.next_beat_at is not None:
             stopwatch.note_heartbeat(self._link.next_beat_at, now)
         if not self.holds_state:
-            # A joiner holds the state only once every rank has its part. Heartbeats repeat the
-            # latest report of a fetch until then, and for REPORT_REPEAT_S after that.
+            # Keep repeating the fetch's report until REPORT_REPEAT_S after the whole group has the
+            # state. Other ranks of the group may fetch for longer than this rank.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None
