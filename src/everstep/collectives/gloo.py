@@ -5,7 +5,8 @@ here is such a communicator, not a replica group. quorum_group.py describes the 
 ends: condemn, cut, drain and take down.
 
 Gloo's own abort does nothing. So we abort a group by *severing* its sockets: we call `shutdown()`
-on them, which wakes the threads that wait on them. gloo_sockets.py finds and severs them.
+on their receiving side, which wakes the threads that wait on them. gloo_sockets.py finds and severs
+the sockets.
 
 Gloo may fail to wake an operation even then. Such an operation is *stuck* (gloo_work.py).
 """
@@ -132,8 +133,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
         A group that is being built opens more sockets, so the caller must call `cut` again until
         `build_ended` is set.
 
-        The severed connections stay open for a moment, so that the peers learn of the abort before
-        their sends fail. `is_idle` says that no operation is pending, and skips that delay.
+        The severed sockets are closed only a moment later, so that the peers learn of the abort
+        before their sends fail. `is_idle` says that no operation is pending, and skips that delay.
         """
         with self._cut_lock:
             self._first_cut_at = self._first_cut_at or time.monotonic()
@@ -197,8 +198,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
         That takes up to 20 ms, during which the GIL is released. A stuck operation makes it longer.
         """
         self.condemn()
-        # Only `cut` starts `linger_timer`, which closes the severed connections after a moment.
-        if self._sockets.linger_timer is None:
+        # An earlier `cut` may have started `linger_timer`, which closes the severed sockets.
+        is_known_to_be_cut = self._sockets.linger_timer is not None
+        if not is_known_to_be_cut:
             self.cut(is_idle=not self._pending)
         # Wait for the operations with the base class's `drain`, because `self.drain` would stop
         # waiting GIVE_UP_AFTER_S after the cut.

@@ -50,8 +50,8 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     def __init__(self, membership: Membership) -> None:
         self.membership = membership
-        # `configure` replaces this placeholder with the bytes that this member tells the others.
-        # Gloo's build then sets it to every member's bytes, by rank.
+        # A *payload* is the bytes that a member passes to `configure`, to tell the other members.
+        # Before the build, this list holds only our own. After Gloo's build it holds all, by rank.
         self.payloads = [b""]
         # Plain TCP connections between the members, for the vote on whether a step commits.
         self.wires: Wires | None = None

@@ -185,8 +185,8 @@ class CatchUp:
         assert begun.quorum_id is not None
         sweep = self._progress.sweep
         self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
-        # The donor lends its state during this step only if this group has said FETCHING at the
-        # last vote. A group says so as long as any of its ranks has a sweep to do.
+        # The donor lets us read its state during this step only if this group's standing at the
+        # last vote was FETCHING. A group is FETCHING while any of its ranks has a sweep to do.
         group_standing = begun.partial[begun.rank]
         if group_standing is not Standing.FETCHING:
             return
@@ -214,10 +214,14 @@ class CatchUp:
         sweep.record(pieces)
         progress.report.add(pieces.report)
         # `fetch.state` is set only if the fetch has completed, which completes the sweep.
-        is_complete = fetch.state is not None
-        if is_complete or sweep.is_stalled:
+        if fetch.state is not None:
             progress.proven = sweep.equal
-            progress.sweep = sweep.successor() if is_complete else None
+            # The successor is None if another sweep would not pay.
+            progress.sweep = sweep.successor()
+        elif sweep.is_stalled:
+            # The sweep has made no progress for several steps. The check fetches the rest.
+            progress.proven = sweep.equal
+            progress.sweep = None
         self.standing = Standing.FETCHING if progress.sweep is not None else Standing.CHECKING
 
     def check(self, begun: Beginning, donor_address: str) -> None:
@@ -248,6 +252,8 @@ class CatchUp:
         progress.report.add(pieces.report)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
+            # The fetch writes into the result of `state_dict()`, which may be a copy. So the parts
+            # that differ must also be loaded.
             differing = differing_parts(
                 own_state,
                 donors_state,
@@ -256,12 +262,14 @@ class CatchUp:
                 new_parts=self._state.new_parts,
             )
             self._state.load_parts(donors_state, differing)
-        if lacking := pieces.unknown_parts or self._state.lacking_modules():
+        lacking = pieces.unknown_parts or self._state.lacking_modules()
+        # `roles` is empty if the script has registered no module and no optimizer.
+        knows_weights = bool(roles)
+        if lacking:
             self._wait_for_script(progress, begun.quorum_id, lacking)
-        elif progress.entered_exactly and not roles:
-            # The entry has copied everything, and no module or optimizer is registered. A tensor
-            # that differs now may be one that each group keeps for itself, and without `roles`
-            # nothing tells it from a weight. So no difference counts as a fault.
+        elif progress.entered_exactly and not knows_weights:
+            # The entry has copied every tensor. A tensor that differs now need not be a weight: it
+            # may differ between groups on purpose. So no difference counts as a fault.
             self._update_standing(progress, begun.quorum_id, repairs=())
         else:
             self._update_standing(progress, begun.quorum_id, pieces.repairs)

@@ -21,8 +21,9 @@ DIGESTED_AT_ONCE_BYTES = 32 << 20
 def choose_unproven(proven: set[ChunkName]) -> Callable[[Pieces], Sequence[int]]:
     """Return the function that chooses the chunks which a check compares.
 
-    The members wait during a check. So for a large state it skips the `proven` chunks, which the
-    last sweep has found equal, provided that their first bytes still equal the donor's.
+    `proven` are the chunks that the joiner has found equal earlier, while the members trained. The
+    members wait during a check. So if the state is large, the check skips each proven chunk whose
+    first bytes still equal the donor's.
     """
 
     def choose(pieces: Pieces) -> Sequence[int]:
@@ -52,18 +53,22 @@ def differing_parts(
 ) -> list[str]:
     """Return the parts that differ in a tensor, or in a plain value.
 
+    `donors_state` is the result of the check's fetch: the donor's plain values, with tensors in the
+    joiner's own memory. The caller loads the returned parts from it.
+
     `was_exact` says that the state equalled the donor's in every part when it was last compared.
     `new_parts` are those that the script has registered since it entered the quorum.
     """
-    # If the state was exact and this check has replaced no weight, the joiner has kept up with the
-    # donor. A plain value that differs now is then assumed to differ between groups on purpose.
-    keeps_own_values = was_exact and not pieces.repairs
+    has_replaced_weights = bool(pieces.repairs)
+    # Plain values are compared only while the joiner is behind the donor. Once it keeps up, a value
+    # that differs is assumed to differ on purpose, such as each group's own last loss.
+    is_behind = not was_exact or has_replaced_weights
     differing = []
     for name in own_state:
         if name not in donors_state:
             continue
         # A part that was registered since the entry may still have its initial values.
-        compares_values = name in new_parts or not keeps_own_values
+        compares_values = name in new_parts or is_behind
         if _differs(own_state[name], donors_state[name], pieces, compares_values):
             differing.append(name)
     return differing
@@ -81,7 +86,6 @@ def _differs(
     assert isinstance(donors_state, Mapping)
     # `flatten` splits a state into its tensors and a `tree` of all the rest, with the plain values.
     tree, tensors = flatten({"": donors_state})
-    # The tensors of `donors_state` are views of the memory that the check has written into.
     storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
     # `pieces.changed` has the addresses of the storages in which the check has changed a byte.
     if storages & pieces.changed:

@@ -30,12 +30,11 @@ def collect_garbage() -> None:
     objects that survive are frozen (`gc.freeze`), and later collections leave them out.
 
     Suppose that a surviving object refers to a tensor, and becomes garbage in the next call of the
-    restartable function. If it were frozen, no collection would free the tensor's memory. So
-    nothing is frozen if any survivor refers to a tensor.
+    restartable function. If it were frozen, no collection would free the tensor's memory. So we
+    freeze only if none of the objects to be frozen refers to a tensor.
 
-    That check passes over objects that are frozen already, since `gc.get_referrers` does not see
-    them. restartable.py freezes all that exists before the first call. So a model from that time
-    does not fail the check, although it refers to new gradients.
+    Objects that are frozen already need no such check, and `gc.get_referrers` does not see them. An
+    example is a model that was made before the first call: restartable.py has frozen it.
     """
     gc.collect()
     if len(gc.get_objects()) > OBJECTS_MAX:

@@ -27,16 +27,18 @@ class ShardedData(ShardedLoader[int]):
         groups = engine_of(manager).announced_groups
 
         def open_part(shard: int) -> Any:
-            return _without_pickle(
-                config.build(
-                    dp_world_size=groups * dp_world_size,
-                    dp_rank=shard * dp_world_size + dp_rank,
-                    **more | {"snapshot_every_n_steps": self.STATE_EVERY},
-                )
+            # The ShardedLoader asks for the loader's state every STATE_EVERY batches.
+            options = more | {"snapshot_every_n_steps": self.STATE_EVERY}
+            loader = config.build(
+                dp_world_size=groups * dp_world_size,
+                dp_rank=shard * dp_world_size + dp_rank,
+                **options,
             )
+            return _without_pickle(loader)
 
-        # torchtitan has divided the data among this group's ranks, so we must not do it again.
-        # With this flag, the ShardedLoader gives each rank every batch of that rank's own loader.
+        # A ShardedLoader usually divides a shard's batches among the group's ranks. `share_batches`
+        # turns that off, normally for tensor parallel ranks, which need the same batches. Here we
+        # set it because torchtitan has divided the data among the ranks already.
         engine_of(manager).modules.share_batches = True
         self._key = f"rank {dp_rank}"
         self._groups = groups

@@ -160,9 +160,8 @@ class Agent:
                 now = time.monotonic()
                 self._poll_groups()
                 if isinstance(event, Closed) and self._has_world_closed_to_regroup():
-                    # The world's rendezvous has closed for a regrouping. Add an exit code to the
-                    # event, since without one the machine would let the workers run on.
                     self._is_stopping_to_regroup = True
+                    # The machine stops the workers only if Closed has an exit code.
                     event = Closed.with_code(event.group, CODE_OK, event.reason)
                 if isinstance(event, Failure):
                     self._final_report.note_failure(event)
@@ -269,11 +268,9 @@ class Agent:
         return WORLD in self._rendezvous and self._rendezvous[WORLD].is_regrouped
 
     def _move(self, old: str, new: str) -> None:
-        """Move this node from replica group `old` to `new`, if it waits for a round of `old`.
-
-        A node that runs `new` already stays in `old`, and asks for that round on a fresh link.
-        """
+        """Move this node from replica group `old` to `new`, if it waits for a round of `old`."""
         if new in self._rendezvous:
+            # This node is in both groups, so it cannot move. It joins `old` again, on a fresh link.
             new = old
         actions = self._machine.move(old, new)
         if not actions:
@@ -409,18 +406,20 @@ class Agent:
             self._queue.put(RoundOver(group, "the workers' store ended before they began"))
 
     def _stop_workers(self, group: str, how: Stop) -> None:
-        # In a plain world without an es.Manager, workers get the signal that the agent received, as
-        # under torchrun. All others get SIGTERM, at which a Manager leaves at a step boundary.
-        # In a plain world, `first_non_notice` is simply the first signal that has arrived.
-        received = self.signals.first_non_notice
-        stop_signal: int = signal.SIGTERM
-        if received is not None and group == WORLD and not self._has_manager():
-            stop_signal = received
+        stop_signal = self._stop_signal_for(group)
         # Workers that are being restarted as replica groups have trained nothing, and only wait to
         # be killed.
         if self._is_stopping_to_regroup:
             how = Stop.KILL
         self._workers[group].stop(how, stop_signal)
+
+    def _stop_signal_for(self, group: str) -> int:
+        first_signal = self.signals.first_non_notice
+        if first_signal is not None and group == WORLD and not self._has_manager():
+            # Pass on the signal that the agent has received, as torchrun does.
+            return first_signal
+        # At SIGTERM, an es.Manager leaves at a step boundary.
+        return signal.SIGTERM
 
     def _report_failure(self, failure: ReportFailure) -> None:
         """Report a failure to the lighthouse, which forwards it to every node for logging."""

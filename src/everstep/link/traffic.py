@@ -30,8 +30,7 @@ class Traffic(Generic[MessageT]):
         # To end the open link, set this future's result to the reason. It is None without a link.
         self._end_reason: asyncio.Future[str] | None = None
         self._wake_writer = asyncio.Event()
-        # From `stop` on, a link that this process ends sends its queued frames first.
-        self._sends_rest = False
+        self._was_stop_called = False
 
     # ---- any thread
 
@@ -73,7 +72,7 @@ class Traffic(Generic[MessageT]):
 
     def stop(self) -> bool:
         """End the open link after its queued frames. Return False if there is no link to end."""
-        self._sends_rest = True
+        self._was_stop_called = True
         return self._request_end("closed by this process")
 
     def _request_end(self, reason: str) -> bool:
@@ -103,7 +102,7 @@ class Traffic(Generic[MessageT]):
             # the queued frames still go out, since one of them may be the Goodbye.
             writer.cancel()
             await asyncio.wait({writer})
-            while self._sends_rest and outbox:
+            while self._was_stop_called and outbox:
                 await websocket.send_bytes(outbox.popleft())
             return self._end_reason.result()
         except ConnectionError as error:

@@ -56,7 +56,8 @@ class Gate:
     """A listener that lets only authenticated callers in. One thread uses it, and nothing blocks.
 
     Call `admit` when `fileno()` is readable, or after `next_s()` seconds. `accepts` is called with
-    each authenticated caller's `about`, and returns False to refuse it. The gate owns `listener`.
+    each authenticated caller's `about`, and returns False to refuse it. `badge` holds the secret
+    from which the proofs are computed. The gate owns `listener`.
     """
 
     def __init__(

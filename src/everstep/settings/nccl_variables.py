@@ -46,9 +46,9 @@ def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
     - Up to torch 2.14, an error in any NCCL group, including Everstep's, triggers the monitor of
       that first group. If that monitor is on, it ends the process.
 
-    TORCH_NCCL_ASYNC_ERROR_HANDLING is left out here, because torch reads it again for each process
-    group. `manager_settings` sets it in time for Everstep's groups. An error in a group that the
-    script has made earlier may still end the process, as under torchrun.
+    TORCH_NCCL_ASYNC_ERROR_HANDLING is left out here. So a group that the script makes before its
+    Manager behaves as under torchrun: an error in that group may end the process. torch reads this
+    variable again for each group, so `manager_settings` sets it in time for Everstep's groups.
     """
     needed = dict(NCCL_VARIABLES)
     del needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"]

@@ -22,8 +22,9 @@ class CouncilConfig:
     listed: tuple[str, ...] = ()
     # This node has seen the job's voters at these addresses.
     remembered: tuple[str, ...] = ()
-    # How long this agent waits before it may found a council. It is None if the agent listens at no
-    # endpoint. Such an agent neither founds a council nor forces the lead of its own accord.
+    # How long this agent waits before it may found a new council. It is None if the agent listens
+    # at no endpoint. Such an agent never founds a council, and needs the operator's ForceLead to
+    # take the lead without an election.
     founds_after_s: float | None = None
     # Whether this agent is willing to be a voter.
     volunteers: bool = True
@@ -40,8 +41,8 @@ class NoAnswer(msgspec.Struct, frozen=True):
     """No agent of this job could be reached at the address."""
 
     address: str
-    # True if the host has answered, which proves that no agent of this job is there. If False, the
-    # host may only be unreachable.
+    # True if the connection was refused, or something foreign has answered. Then no agent of this
+    # job is there. If False, an agent may be there and only be unreachable.
     is_certain: bool
 
 
