@@ -44,8 +44,8 @@ class AttemptStore:
 
     def connect(self, address: Address) -> None:
         """Connect to the store at `address`, unless this rank has a connection to it that works."""
-        # The address is compared first, because the host of a replaced store may be lost, and must
-        # not be pinged.
+        # `_is_alive` pings the previous store. If the address has changed, that store's host may be
+        # lost, and must not be pinged. So the address is compared first.
         if address == self.address and _is_alive(self._store):
             return
         self._store = None
@@ -69,8 +69,11 @@ class AttemptStore:
 
 def _is_alive(store: object) -> bool:
     """Return whether the store still works. interrupt.py may have cut its connection."""
+    if not isinstance(store, TCPStore):
+        return False
     try:
-        # The check of no keys is only a ping. What counts is that it does not raise.
-        return isinstance(store, TCPStore) and store.check([]) is not None
+        # A check of no keys serves as a ping.
+        store.check([])
     except RuntimeError:  # includes torch's DistNetworkError
         return False
+    return True

@@ -63,18 +63,20 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             settings, link_target(settings, access.url), hosted=lambda: access.hosted
         ).running() as notifier,
     ):
-        lighthouse = access.url
+        lighthouse_url = access.url
         settings = dataclasses.replace(settings, meeting=access.meeting)
         if settings.has_automatic_groups:
             why = "--replica-groups auto"
-            return _run_automatic_groups(settings, budget, lighthouse, access, notifier, why)
+            return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
         # Run a plain world, or the groups that the command line names.
         if settings.replica_groups:
             log_which_node_is_needed(settings)
-        if settings.replica_groups and access.hosted is not None:
-            with automatic_groups.leaving_on_signals(settings):
-                lighthouse = url_for_named_groups(settings, lighthouse, access.hosted)
-        code = _run_agent(settings, budget, lighthouse, notifier)
+            if access.hosted is not None:
+                # The lighthouse is on this node, so its URL may resolve to loopback here. The
+                # workers would then listen on loopback, where other nodes cannot reach them.
+                with automatic_groups.leaving_on_signals(settings):
+                    lighthouse_url = url_for_named_groups(settings, lighthouse_url, access.hosted)
+        code = _run_agent(settings, budget, lighthouse_url, notifier)
         if code is not None:
             return code
         # A code of None means that the script has asked for replica groups.
@@ -82,13 +84,13 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             "this script trains copies of one model, so its workers start again with "
             "--replica-groups auto"
         )
-        return _run_automatic_groups(settings, budget, lighthouse, access, notifier, why)
+        return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
 
 
 def _run_automatic_groups(
     settings: JobSettings,
     budget: BudgetPolicy | None,
-    lighthouse: str,
+    lighthouse_url: str,
     access: Access,
     notifier: Notifier,
     why: str,
@@ -97,6 +99,8 @@ def _run_automatic_groups(
     log.info("%s: %s", why, automatic_groups.described(settings))
     if automatic_groups.has_several_nodes(settings):
         log_which_node_is_needed(settings)
+        # A regrouped world switches the lighthouse's failover on here, if the job allows it. That
+        # may change `access.url`, so the notifier is given the URL again.
         access.regroup()
         notifier.follow(link_target(settings, access.url))
         code = _run_as_group(settings, budget, access, notifier)
@@ -104,7 +108,7 @@ def _run_automatic_groups(
             wait_for_other_nodes(access.hosted)
     else:
         worker_groups = automatic_groups.groups_of_workers(settings)
-        code = _run_agent(worker_groups, budget, lighthouse, notifier)
+        code = _run_agent(worker_groups, budget, lighthouse_url, notifier)
     assert code is not None, "only a world is regrouped"
     return code
 
@@ -116,8 +120,8 @@ def _run_as_group(
     notifier: Notifier,
 ) -> int | None:
     """Wait until the lighthouse gives this node a group number (its seat), and run that group."""
-    lighthouse = access.url
-    seats = automatic_groups.seat_client(world, link_target(world, lighthouse))
+    lighthouse_url = access.url
+    seats = automatic_groups.seat_client(world, link_target(world, lighthouse_url))
     with seats:
         try:
             with automatic_groups.leaving_on_signals(world):
@@ -127,9 +131,11 @@ def _run_as_group(
             return CODE_OK
         log.info("this node is replica group %d; the job has %d", seat.number, seat.groups)
         if access.hosted is not None:
-            lighthouse = url_for_workers(lighthouse, access.hosted, world.options.local_addr)
+            lighthouse_url = url_for_workers(
+                lighthouse_url, access.hosted, world.options.local_addr
+            )
         node_group = automatic_groups.group_of_node(world, seat)
-        code = _run_agent(node_group, budget, lighthouse, notifier, seats)
+        code = _run_agent(node_group, budget, lighthouse_url, notifier, seats)
         # The training is complete if the job has ended, unless an operator has stopped it.
         access.is_complete = seats.closed is not None and not seats.closed.is_stopped
         return code
@@ -138,7 +144,7 @@ def _run_as_group(
 def _run_agent(
     settings: JobSettings,
     budget: BudgetPolicy | None,
-    lighthouse: str,
+    lighthouse_url: str,
     notifier: Notifier,
     seats: SeatClient | None = None,
 ) -> int | None:
@@ -150,7 +156,9 @@ def _run_agent(
         )
         starter = stack.enter_context(contextlib.closing(_make_starter(settings)))
         monitor = stack.enter_context(Monitor(settings.monitor))
-        agent = Agent(settings, budget, lighthouse, starter, monitor, Path(folder), notifier, seats)
+        agent = Agent(
+            settings, budget, lighthouse_url, starter, monitor, Path(folder), notifier, seats
+        )
         with agent.signals.handled():
             return agent.run()
 

@@ -56,9 +56,8 @@ log = logging.getLogger("everstep.launcher")
 def make_log_folder(settings: JobSettings, scratch: Path) -> Path | None:
     """Make the folder for this run's logs. Return None if that fails, or for `--log-dir /dev/null`.
 
-    Without `--tee` and `--redirects` the folder holds only error files, whose content is printed
-    anyway. Unless `--log-dir` is given, it is then made in `scratch`, the agent's temporary folder,
-    and is removed with that.
+    Without any of `--log-dir`, `--tee` and `--redirects`, the folder is made in `scratch`, which
+    the agent removes at its end. The folder then holds only error files, whose content is printed.
     """
     if settings.log_dir is not None and str(settings.log_dir) == os.devnull:
         return None
@@ -127,8 +126,7 @@ class WorkerLogs:
     `parent` is the folder from `make_log_folder`. `base_rank` is the rank of the first worker.
     `group` is the replica group's name, or "" in a job without replica groups.
 
-    The options, folders and line prefixes name a worker by its *local rank*. That usually equals
-    the `index_in_group` that `files` takes. `local_rank_on_node` explains the exception.
+    The options, folders and line prefixes name a worker by its *local rank*, its LOCAL_RANK.
     """
 
     def __init__(
@@ -140,7 +138,8 @@ class WorkerLogs:
         self._folder = parent / f"attempt_{restarts}" if parent is not None else None
         self._group = group
         self._base_rank = base_rank
-        # This is 0, unless `--replica-groups auto` has made each worker a group of its own.
+        # This is 0, unless `--replica-groups auto` has made each worker a group of its own. Then
+        # the worker of the node's third group, for example, has local rank 2.
         self._first_local_rank = local_rank_on_node(settings, group, 0)
         # The descriptors that the workers will write to. Each worker gets duplicates as it starts,
         # and then `started` closes these.

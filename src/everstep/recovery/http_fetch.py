@@ -3,7 +3,8 @@
 A *donor* is a member that sends the state, and http_transport.py is its side. This file runs one
 thread for each donor. The thread connects, gets the donor's *manifest*, which describes the state,
 and then fetches *chunks* of the tensors' bytes into an `Arrival` (arrival.py). Where donors differ,
-the bytes of the *primary* donor count.
+the bytes of the *primary* donor count. So a chunk that has not come from the primary needs a
+*check*: the primary sends its digest of that chunk, and the joiner compares it with its own digest.
 
 The requests are in http_requests.py. What the threads share is in donor_pool.py, with its lock.
 """
@@ -221,7 +222,7 @@ class Fetch:
         """Read the chunks into the arrival, and tell the pool which of them are intact."""
         for chunk in chunks:
             digest = read_chunk(response, self._arrival, chunk)
-            # `digest` is None if the chunk does not match the digest that the donor sends after it.
+            # `digest` is None if the chunk has arrived damaged.
             if digest is not None:
                 self._arrival.filled(chunk)
                 self._pool.note_intact(donor, chunk, digest)
@@ -229,11 +230,11 @@ class Fetch:
                 self._pool.note_damaged(donor, chunk)
 
     def _check_digests(
-        self, donor: Donor, response: http.client.HTTPResponse, chunks: range
+        self, primary: Donor, response: http.client.HTTPResponse, chunks: range
     ) -> None:
-        """Use the primary's digests to check the chunks that have not come from the primary."""
+        """Check the chunks against the primary's digests, which `response` holds."""
         for chunk in chunks:
             # Compute this digest before reading the primary's, so that both sides hash at the same
             # time.
             digest = self._pool.digest_here(chunk)
-            self._pool.note_checked(donor, chunk, digest, read_digest(response))
+            self._pool.note_checked(primary, chunk, digest, read_digest(response))

@@ -60,9 +60,8 @@ class Founding:
     def try_found(self, now: float) -> list[Effect]:
         """Found a history if it is time, or tell the joiners what they wait for."""
         state = self._state
-        # Nothing is founded while a history is under way. After the job's end, `history` still
-        # names the history that has ended.
-        if state.current is not None or (state.history and not state.ended):
+        has_unfinished_history = bool(state.history) and not state.ended
+        if state.current is not None or has_unfinished_history:
             self._deadline = None
             return []
         # If the journal could not be read, any group may hold state. That is ruled out once every
@@ -152,32 +151,15 @@ class Founding:
             or not state.current.members
         ):
             return []
-        # The joiners' group names are collected only when first needed.
-        joining_groups: OrderedSet[str] = OrderedSet()
-        # Every member must either be alive without state, or be dead for certain. The loop returns
-        # at the first member that is neither, since that one may still hold the state.
-        stateless: list[MemberId] = []
-        for member in state.known_members:
-            report = state.round.reports.get(member)
-            if member in self._joiners or (report is not None and not report.has_state):
-                stateless.append(member)
-                continue
-            cause = state.suspects.get(member)
-            if cause in self.known_dead:
-                continue
-            if cause not in SIGNS_OF_DEATH:
-                return []
-            # The cause is LINK_CLOSED or SUPERSEDED. So the member's state counts as lost only if a
-            # new process of its group waits to join.
-            if not joining_groups:
-                joining_groups = OrderedSet(joiner.replica_id for joiner in self._joiners)
-            if member.replica_id not in joining_groups:
-                return []
-        # The history is kept until some group is here that could go on without it.
+        if not self._has_every_member_lost_state():
+            return []
+        stateless = self._stateless_members()
+        # The history is kept until the job can go on in one of two ways. Groups without state can
+        # found a new history. Or the job can continue from the state of a *stranger*, a process
+        # that holds state outside of the quorum.
         if not self._joiners and not stateless and not state.strangers:
             return []
-        # Record that the members' groups hold no state. Skip a group that also has a stranger: a
-        # process that holds state outside of the quorum.
+        # Record that the members' groups hold no state. Skip a group that also has a stranger.
         for member in state.known_members:
             if member.replica_id not in state.strangers:
                 state.note_gone(member.replica_id)
@@ -185,20 +167,43 @@ class Founding:
         lost = JobEvent(kind=EventKind.HISTORY_LOST, quorum_id=str(state.current.id), evidence=why)
         return [Publish(lost), *self.forget_history(keep=stateless)]
 
+    def _has_every_member_lost_state(self) -> bool:
+        """Return whether each member is either alive without state, or dead for certain."""
+        # The joiners' group names are collected only when first needed.
+        joining_groups: OrderedSet[str] = OrderedSet()
+        for member in self._state.known_members:
+            cause = self._state.suspects.get(member)
+            if self._is_stateless(member) or cause in self.known_dead:
+                continue
+            if cause not in SIGNS_OF_DEATH:
+                return False
+            # The cause is LINK_CLOSED or SUPERSEDED. So the member's state counts as lost only if a
+            # new process of its group waits to join.
+            if not joining_groups:
+                joining_groups = OrderedSet(joiner.replica_id for joiner in self._joiners)
+            if member.replica_id not in joining_groups:
+                return False
+        return True
+
+    def _stateless_members(self) -> list[MemberId]:
+        return [member for member in self._state.known_members if self._is_stateless(member)]
+
+    def _is_stateless(self, member: MemberId) -> bool:
+        """Return whether the member is a joiner, or has told the open round that it lacks state."""
+        round_ = self._state.round
+        report = round_.reports.get(member) if round_ is not None else None
+        return member in self._joiners or (report is not None and not report.has_state)
+
     def start_new_history(self) -> list[Effect]:
         """Give up the state in memory, as the operator has asked.
 
         The members with state are told to exit, and those without state start a new history.
         """
         state = self._state
-        reports = state.round.reports if state.round is not None else {}
-        known = state.known_members
-        stateless = [
-            m for m in known if m in self._joiners or (m in reports and not reports[m].has_state)
-        ]
+        stateless = self._stateless_members()
         lost = JobEvent(kind=EventKind.HISTORY_LOST, evidence="the operator starts a new history")
         out: list[Effect] = [Publish(lost)]
-        given_up = [m for m in known if m not in stateless]
+        given_up = [m for m in state.known_members if m not in stateless]
         state.is_state_given_up = True
         out += self.forget_history(keep=stateless)
         for member in given_up:
@@ -225,8 +230,8 @@ class Founding:
 
         Nothing is founded yet in two cases:
 
-        - A joiner's checkpoint may be outdated, because the job has trained while that joiner was
-          kept out for running another release. The joiner is told to start again.
+        - A joiner was kept out for running another release, and the job trained on meanwhile. The
+          checkpoint that the joiner has loaded may be outdated, so it is told to start again.
         - No joiner can be chosen, because none runs the same release on all its ranks.
         """
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]
@@ -273,10 +278,9 @@ class Founding:
         lineage = genesis(state.history, start_step)
         out: list[Effect] = [state.persist()]
         source = furthest if init_sync else None
-        # Switch tells the members to enter the quorum. It carries the member list, either whole or
-        # as a difference from a `base` quorum. A first quorum has no base, so all get it whole.
-        forms = self._roster.member_lists_for(first, base=None, members=first.member_ids)
-        for member_list, links in forms:
+        # Switch tells the members to enter the quorum. With `base=None` it lists all the members.
+        lists_and_links = self._roster.member_lists_for(first, base=None, members=first.member_ids)
+        for member_list, links in lists_and_links:
             out.append(Send(Switch(first.id, member_list, lineage, source), links))
         why = f"history {state.history}, initial state from {source or 'each member'}"
         return [

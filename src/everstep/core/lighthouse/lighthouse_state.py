@@ -91,8 +91,8 @@ class JobState:
         missed     It may hold state outside of the current quorum. No new history begins until
                    that is ruled out, or the group is given up.
         strangers  It has said Hello with such state, and was told to wait (strangers.py).
-        gone       It certainly holds no state: it has died, left, restarted, or was given up.
-                   The group may well be connected, as a joiner.
+        gone       It certainly holds no state: its process has died or left, or was given up. A
+                   restarted group that waits as a joiner is also `gone`.
     """
 
     # The job has had quorums, but this lighthouse has begun without a record of the last one.
@@ -187,8 +187,8 @@ class JobState:
     def _skip_ids_that_may_be_used(self, record: JournalRecord) -> None:
         """Skip the epochs and incarnations that may have been issued since this record was written.
 
-        The record may be an old copy, and the lost newer one may have issued any number of ids.
-        Numbers that come from the wall clock (`ids_above`) are higher than those.
+        If the record is an old copy, nobody knows how many ids were issued after it. So the new ids
+        begin above `ids_above`, which grows with the wall clock.
         """
         ids_above = self.config.ids_above
         self.epoch = max(self.epoch, ids_above + 1)
@@ -264,9 +264,11 @@ class JobState:
 
     def mark_obsolete(self, branch: Branch) -> None:
         """Note that the job has finished with the state on this branch, or has given it up."""
-        if branch.history and not any(
-            obsolete.continues(branch) for obsolete in self.obsolete_branches
-        ):
+        if not branch.history:
+            # Without a history there is no state to mark.
+            return
+        is_marked = any(obsolete.continues(branch) for obsolete in self.obsolete_branches)
+        if not is_marked:
             self.obsolete_branches = (*self.obsolete_branches, branch)[-OBSOLETE_KEPT_MAX:]
 
     # ---- quorums

@@ -29,9 +29,9 @@ def note_suspect(state: JobState, member: MemberId, cause: Cause, detail: str) -
 
 
 def clear_suspicion(state: JobState, member: MemberId, why: str) -> list[Effect]:
-    """End the suspicion against a member that has shown that it can answer."""
+    """End the suspicion against a member that has answered, unless the member is stuck."""
     if member in state.stuck:
-        # A stuck member's link answers, but its training thread would not.
+        # Its training makes no progress. The answer shows only that its link works.
         return []
     cause = state.suspects.pop(member, None)
     if cause is None or cause is Cause.LEFT:

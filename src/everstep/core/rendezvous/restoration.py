@@ -1,9 +1,9 @@
 """Lets a rendezvous go on after a restart of the lighthouse, from what its nodes report.
 
 A rendezvous writes nothing to disk. Instead each node reports its last *round*, the agreement on
-ranks and a store, in the NodeHello with which it reconnects. That round is then *restored*: it is
-COMPLETE at once, and gains its nodes one by one as they come back. If the round is over, its nodes
-only keep their ranks for the next one.
+ranks and a store, in the NodeHello with which it reconnects. A round that is still running is
+*restored*: it is COMPLETE at once, and gains its nodes one by one as they come back. If the round is
+over, its nodes only keep their ranks for the next one.
 
 A `life` is an id that changes when the lighthouse restarts. A round's `life` tells in which run of
 the lighthouse it was formed.
@@ -92,7 +92,7 @@ class Restoration:
         return self._pre_restart_size > 0 and len(back) == self._pre_restart_size
 
     def _rejoin(self, node: Node, last: RoundInfo) -> list[Effect]:
-        """Put a node back into the round that it claims to be in, or tell it that this is over."""
+        """Put a node back into the round that it claims to be in, or tell it that it is out."""
         out: list[Effect] = []
         is_from_before_restart = last.round.life != self._config.life
         # A node may report a round that is over: another node has asked for the next one, or has
@@ -114,13 +114,14 @@ class Restoration:
         return out
 
     def _restore(self, last: RoundInfo) -> list[Effect]:
-        """Make `last` the COMPLETE round. It starts empty, and `_rejoin` adds its nodes.
+        """Make `last` the COMPLETE round, if there is no round or only an older complete one.
 
-        Nothing changes if a round is HOSTING, or if the complete round is at least as new.
+        The restored round starts empty, and `_rejoin` adds its nodes.
         """
         out: list[Effect] = []
         complete = self._round.id if self._round.stage is Stage.COMPLETE else None
         if complete is not None and complete.n < last.round.n:
+            # This sets the stage back to FORMING.
             out += self._rounds.dissolve("a node has come back from a later round")
         if self._round.stage is Stage.FORMING:
             self._round.restore(last)

@@ -73,10 +73,8 @@ class Rounds:
             self.highest_ended_number = max(self.highest_ended_number, last_round.n)
             if self._round.stage is Stage.COMPLETE and last_round == self._round.id:
                 self.barrier.arrive(node_id)
-                # `dissolve` remembers `ranks` for the next round. After a restart of the lighthouse
-                # `ranks` may lack this node. Add it, unless another has come back with its rank.
-                if rank is not None and rank not in self._round.restored_ranks:
-                    self._round.ranks.setdefault(node_id, rank)
+                if rank is not None:
+                    self._keep_rank(node_id, rank)
                 return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)
         if node_id not in self._round.ranks:
             self.barrier.arrive(node_id)
@@ -88,6 +86,15 @@ class Rounds:
         if is_host:
             return self._ask_for_store()
         return []
+
+    def _keep_rank(self, node_id: str, rank: int) -> None:
+        """List the node in the round's `ranks`, which `dissolve` passes on to the next round.
+
+        After a restart of the lighthouse, `ranks` has only the nodes that have come back so far.
+        """
+        is_taken = rank in self._round.restored_ranks
+        if not is_taken:
+            self._round.ranks.setdefault(node_id, rank)
 
     def form(self, now: float) -> list[Effect]:
         """Choose the nodes of the next round if enough are here, or give up if too few came."""
@@ -221,7 +228,8 @@ class Rounds:
                 self._end()
             return []
         if self._round.min_healthy:
-            # `dissolve_if_too_few` decides, by how many nodes are left.
+            # With this setting the round goes on while at least `min_healthy` nodes are healthy.
+            # `dissolve_if_too_few` checks that.
             return []
         return self.dissolve(reason)
 
