@@ -1,4 +1,4 @@
-"""Checks the arguments of `manager.allreduce`, and has the handle that the call returns.
+"""Checks the arguments of `manager.allreduce`, and defines the handle that the call returns.
 
 With that call a script reduces a tensor of its own, such as a loss for its log. The Engine adds the
 reduction to the current step, as it does with gradients.
@@ -33,8 +33,8 @@ class AllReduce:
     def __init__(self, stepper: Stepper | None, reduction: Reduction) -> None:
         """`stepper` is None if nothing is reduced.
 
-        That happens in the rest of an iteration in which this group has lost its place in the
-        quorum (step_gate.py).
+        A group may lose its place in the quorum in the middle of an iteration. Its script then goes
+        on, but nothing is reduced until that iteration ends (step_gate.py).
         """
         self._stepper = stepper
         self._reduction = reduction

@@ -10,8 +10,10 @@ from everstep.core.hangs.stacks import waits_for_others
 from everstep.monitor.beats import here
 from everstep.monitor.page import W_BEAT
 
+# A thread checks for a hang at regular intervals.
 CHECKS_PER_HANG_TIMEOUT = 20
-# Each check also reads whether the agent has reported a hang, so checks are never rarer than this.
+# The thread also looks whether the agent has reported a hang. This limit makes it notice such a
+# report soon, even if the hang timeout is long.
 CHECK_INTERVAL_MAX_S = 1.0
 # A rank that waits in a collective gets this multiple of the hang timeout. That way the rank that
 # holds up the collective times out first, and is reported as the one that hangs.

@@ -1,12 +1,13 @@
 """Decides what a signal to the agent (a node's `everstep run`) means for its workers.
 
-The first signal *drains* the node: its workers are asked to leave, and are not restarted. The
-second signal kills them.
+A *notice* is a signal that announces a shutdown in advance (`sbatch --signal=USR1@120`).
 
-A *notice* is a signal that announces a shutdown in advance (`sbatch --signal=USR1@120`). It begins
-the drain too, but does not count towards the kill. Suppose that Slurm sends the notice SIGUSR1, and
-SIGTERM later. The notice begins the drain, and the SIGTERM adds nothing. Only one more signal after
-that kills the workers.
+The first signal of any kind *drains* the node: its workers are asked to leave, and are not
+restarted. The workers are killed once two signals other than notices have arrived. For example:
+
+    SIGUSR1, a notice   begins the drain
+    SIGTERM             lets the drain go on
+    a second SIGTERM    kills the workers
 """
 
 import contextlib

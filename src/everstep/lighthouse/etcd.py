@@ -239,8 +239,8 @@ class EtcdState:
         """Renew the lease. Raises OSError if that fails, and then the lease may have expired."""
         requested_at = _now()
         answer = self._etcd.call("lease/keepalive", {"ID": self._lease})
-        # `leads` is False if the answer has come after our own deadline. That ends the lead even if
-        # etcd has renewed the lease, since this lighthouse may have dropped messages meanwhile.
+        # If the answer comes after our own deadline, `leads` is False, and this lighthouse has been
+        # dropping its outgoing messages. So the lead ends even if etcd has renewed the lease.
         if not self.leads or _has_expired_in_etcd(answer):
             self._stopped.set()
             raise OSError("its lease had expired")

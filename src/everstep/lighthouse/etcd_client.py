@@ -126,9 +126,11 @@ class Etcd:
         )
         if reply.status != http.client.SERVICE_UNAVAILABLE or not is_only_for_servers:
             return False
-        # If we got this far without a certificate of our own, etcd asks for none. And an error text
-        # with "etcdserver:" comes from etcd itself, so the gateway has reached it.
-        if not self._has_certificate or "etcdserver:" in reply.text:
+        if not self._has_certificate:
+            # etcd has answered a client without a certificate, so it asks for none.
+            return False
+        if "etcdserver:" in reply.text:
+            # This error comes from etcd itself, so etcd has let its gateway in.
             return False
         return self._request(member, "GET", "/health", None).status == http.client.OK
 

@@ -86,16 +86,15 @@ def request_in_turn(
     """
     # This says for each address that was tried why it has failed.
     reasons = []
+    full_timeout_s = target.connect_timeout_s
     for url in target.urls:
         may_have_arrived = False
         try:
-            # Connecting gets a short timeout while other addresses are left to try. The request
-            # itself always gets the full timeout.
+            # Connecting gets a short timeout while other addresses are left to try.
             is_last = url == target.urls[-1]
-            connection = connect(
-                target, url, target.connect_timeout_s if is_last else TRY_NEXT_AFTER_S
-            )
-            connection.sock.settimeout(target.connect_timeout_s)
+            connection = connect(target, url, full_timeout_s if is_last else TRY_NEXT_AFTER_S)
+            # The request itself always gets the full timeout.
+            connection.sock.settimeout(full_timeout_s)
             may_have_arrived = True
             try:
                 response = request(connection, target, method, urlsplit(url).path + path, scope)

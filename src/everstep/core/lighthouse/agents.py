@@ -155,9 +155,10 @@ class Agents:
                 self._state.note_gone(name)
 
     def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
-        """Suspect the member of an ended worker that no Hello to this lighthouse has named.
+        """Find the ended worker's member by the journal, and suspect that member.
 
-        After a restart of the lighthouse, the journal still says whose worker it was.
+        After a restart of the lighthouse, a worker may end before its member has said Hello again.
+        Only the journal then says whose worker it was.
         """
         state = self._state
         # A member has a return deadline if it has not connected since this lighthouse began.
@@ -182,8 +183,8 @@ class Agents:
             self._joiners.discard(member)
             self._roster.forget(member)
         elif member in self._state.departed:
-            # The member had said Goodbye, and then connected once more. It counts as having left,
-            # and gets the same grace as after its Goodbye.
+            # The member had said Goodbye, and then connected once more. It still counts as having
+            # left on purpose, so the failure round is put off by `leave_grace_s`.
             self._detector.expect_end(member, why, now + self._state.config.leave_grace_s)
         else:
             out += self._rounds.suspect(member, Cause.PROCESS_EXITED, why, now)
@@ -207,14 +208,14 @@ class Agents:
         peer = self._roster.of(member)
         if peer is None or peer.link is None or not peer.hello.workers:
             return []
-        agents = [self._book.agent_of.get(worker) for worker in peer.hello.workers]
-        if None in agents:
-            return []
+        questions: list[Effect] = []
+        for worker in peer.hello.workers:
+            agent_link = self._book.agent_of.get(worker)
+            if agent_link is None:
+                return []
+            questions.append(SendToNodes(VouchFor(worker), (agent_link,)))
         peer.unvouched = OrderedSet(peer.hello.workers)
-        pairs = zip(peer.hello.workers, agents, strict=True)
-        return [
-            SendToNodes(VouchFor(worker), (link,)) for worker, link in pairs if link is not None
-        ]
+        return questions
 
     def _vouched(self, worker: str, process_state: str, now: float) -> list[Effect]:
         """Act on an agent's answer about the process of a silent member."""

@@ -197,8 +197,9 @@ class LighthouseMachine:
                 out += self._rounds.try_grant(now)
         propose_at = self._proposer.next_deadline()
         is_proposal_due = propose_at is not None and now >= propose_at
-        # A group that other members could not reach may join again when its pause has ended.
-        if self._state.paths.end_pauses(now) or is_proposal_due:
+        # A group that other members could not reach is kept out for a while: that is its *pause*.
+        has_pause_ended = self._state.paths.end_pauses(now)
+        if has_pause_ended or is_proposal_due:
             out += self._proposer.propose(now)
         out += self._end.end_if_all_left(now)
         self._strangers.stop_missing_outdated()
@@ -250,13 +251,15 @@ class LighthouseMachine:
         if isinstance(message, AskDonor):
             donor = donors.donor_for(self._state, message)
             if donor.addresses:
+                # The sender now reads the donor's state. If the last member asks to leave
+                # meanwhile, that member waits for the reader, so that the job does not end.
                 self._drains.note_reader(now)
             return [Send(donor, (link,))]
         peer = self._roster.on(link)
         if peer is None:
             return [Close(link, f"{type(message).__name__} before Hello")]
         peer.heard_at = now
-        # After its Goodbye, a member's deadline must run out, whatever else it sends.
+        # A message postpones the member's timeout, unless the member has said Goodbye.
         if not peer.has_said_goodbye:
             self._detector.heard(peer.member, now)
         out: list[Effect] = []
@@ -455,8 +458,8 @@ class LighthouseMachine:
         out = self._recoveries.gone(member, "its link to the lighthouse closed")
         if is_known:
             return out
-        # The process may have been a joiner for whose sake the last members have put off leaving.
-        # They need not wait any longer.
+        # The job's last members put off leaving until a joiner has their state. If this process
+        # was that joiner, they need not wait any longer.
         return out + self._proposer.propose(now)
 
     # ---- what the server asks, for the operator
@@ -471,8 +474,11 @@ class LighthouseMachine:
     def is_missed(self, group: str, now: float) -> bool:
         """Return whether this group is being waited for, or may hold state outside the quorum."""
         state = self._state
-        is_outside = group in state.missed and not state.known_as(group)
-        return is_outside or group in way_out.missed_groups(state, now)
+        may_hold_state_outside_quorum = group in state.missed and not state.known_as(group)
+        if may_hold_state_outside_quorum:
+            return True
+        awaited_groups = way_out.missed_groups(state, now)
+        return group in awaited_groups
 
     def drain_grace_s(self) -> float:
         """Return how long the job's groups wait for each other when they are to leave."""

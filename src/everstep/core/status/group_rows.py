@@ -20,33 +20,33 @@ TIMELINE_MAX = 30
 # These are the counters of a recovery, each with the words that people see.
 RECOVERY_COUNTERS = (("retries", "retries"), ("digest_errors", "digest errors"))
 
-# This is one of the `jobs` in /api/v1/status, or a row of it.
+# This is one of the `jobs` in /api/v1/status.
 Job = Mapping[str, Any]
+# This is the part of a Job that is about one group.
+Row = Mapping[str, Any]
 
 
 def group_row(
-    record: GroupRecord, job_id: str, job: Job, at: float, *, member: Job | None, missed: Job | None
+    record: GroupRecord, job_id: str, job: Job, at: float, *, member: Row | None, missed: Row | None
 ) -> dict[str, object]:
     """Return a group's row. `missed` is its entry in `job["missed"]`, if the job waits for it.
 
     `at` is the current Unix time.
     """
-    # The overrides replace entries of the default row, mostly its reason and its advice.
     default_row = _default_row(record, member, job_id, job)
+    # The overrides replace entries of the default row, mostly its reason and its advice.
     if missed is not None:
         overrides = _missed_group_entries(missed, record, job, at)
     elif member is not None and (why_kept_out := member.get("kept_out_for")):
         next_advice = ("it waits; the job goes on without it",)
         overrides = {"why": why_kept_out, **as_entries(next_advice)}
     else:
-        report = _agent_report(job, record.name)
-        restart = restart_command(job_id, record.name) if report.get("can_restart") else None
-        overrides = standstill.of_group(record, member, report, restart, at)
+        overrides = _overrides_if_stalled(record, member, job_id, job, at)
     return default_row | overrides
 
 
 def _default_row(
-    record: GroupRecord, member: Job | None, job_id: str, job: Job
+    record: GroupRecord, member: Row | None, job_id: str, job: Job
 ) -> dict[str, object]:
     """Return every entry of a group's row, as it is if nothing special holds the group up."""
     rendezvous = job["rendezvous"].get(record.name, {})
@@ -85,7 +85,7 @@ def _default_row(
 
 
 def _missed_group_entries(
-    missed: Job, record: GroupRecord, job: Job, at: float
+    missed: Row, record: GroupRecord, job: Job, at: float
 ) -> dict[str, object]:
     """Return what a group's row says while the job waits for that group."""
     why = "it may hold the job's state, so the job waits for it"
@@ -101,9 +101,18 @@ def _missed_group_entries(
     return row
 
 
-def _agent_report(job: Job, name: str) -> Job:
+def _overrides_if_stalled(
+    record: GroupRecord, member: Row | None, job_id: str, job: Job, at: float
+) -> dict[str, object]:
+    """Return what a group's row says if its script hangs or delays its join, and otherwise {}."""
+    report = _agent_report(job, record.name)
+    restart = restart_command(job_id, record.name) if report.get("can_restart") else None
+    return standstill.of_group(record, member, report, restart, at)
+
+
+def _agent_report(job: Job, name: str) -> Row:
     """Return what the group's agents have reported (node_book.py), which may be nothing."""
-    report: Job = job.get("agents", {}).get("groups", {}).get(name, {})
+    report: Row = job.get("agents", {}).get("groups", {}).get(name, {})
     return report
 
 
@@ -112,7 +121,7 @@ def _has_agent(record: GroupRecord, job: Job) -> bool:
     return rendezvous is not None and rendezvous["nodes"] > 0 and not rendezvous["closed"]
 
 
-def _host(record: GroupRecord, member: Job | None, machines: list[str]) -> str:
+def _host(record: GroupRecord, member: Row | None, machines: list[str]) -> str:
     """Return where a group runs. `gpu01 +3` means on gpu01 and on three more machines."""
     if len(machines) > 1:
         return f"{machines[0]} +{len(machines) - 1}"
@@ -150,7 +159,8 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     if record.state is not GroupState.FAILED:
         return None
     if record.agent_action:
-        # The agent has decided, and the group is FAILED instead of RESTARTING. So it was given up.
+        # An agent either restarts a failed group or gives it up. The state is not RESTARTING, so
+        # this agent has given the group up.
         return _how_to_start_given_up(record, job_id, report)
     if _has_agent(record, job):
         # The agent may still restart the group.
@@ -162,15 +172,15 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     return advice(gone, " on its node or on another: `", report["command"], "`")
 
 
-def _how_to_start_given_up(record: GroupRecord, job_id: str, report: Job) -> Advice:
+def _how_to_start_given_up(record: GroupRecord, job_id: str, report: Row) -> Advice:
     """Return advice on how to start a group that its agent has given up. It reads like this:
 
     `everstep run` does not start it again (REASON). Fix the cause. Then run `everstep restart ...`.
     Or, at least a minute after the failure, run this on its node or on another: `everstep run ...`
     """
     options = option_words(rdzv_id=job_id, replica_group_id=record.name)
-    # The command is cut in two where `--lighthouse` is inserted when it is shown (advice.py).
-    command = report.get("command") or ("everstep run ", f" {options} SCRIPT")
+    # A command is a tuple of text pieces. The code that shows it puts `--lighthouse` between them.
+    command_pieces = report.get("command") or ("everstep run ", f" {options} SCRIPT")
     then: Advice = ("Then",)
     if report.get("can_restart"):
         then = advice("Then run `", restart_command(job_id, record.name), "`. Or")
@@ -180,12 +190,12 @@ def _how_to_start_given_up(record: GroupRecord, job_id: str, report: Job) -> Adv
         f"`everstep run` does not start it again ({record.agent_action}). Fix the cause. ",
         then,
         ", at least a minute after the failure, run this on its node or on another: `",
-        command,
+        command_pieces,
         "`",
     )
 
 
-def _what_next(record: GroupRecord, member: Job | None, job: Job) -> str:
+def _what_next(record: GroupRecord, member: Row | None, job: Job) -> str:
     """Return what happens next to the group by itself, or what the operator should do."""
     match record.state:
         case GroupState.FAILED if _has_agent(record, job):

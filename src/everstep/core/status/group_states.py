@@ -1,4 +1,4 @@
-"""Reads the groups' states from a job's raw status, for where its events do not tell everything.
+"""Reads the groups' states from a job's raw status, since the job's events do not tell everything.
 
 The *chronicle* (chronicle.py) derives each group's state from the events. summary.py corrects it
 with the states found here. The raw status, called `job`, is the lighthouse's present state. The
@@ -13,15 +13,20 @@ from everstep.core.status.chronicle import Chronicle, GroupState
 
 DEAD_STATES = (GroupState.FAILED, GroupState.RESTARTING)
 
-# This is one of the `jobs` in /api/v1/status, or a row of it.
+# This is one of the `jobs` in /api/v1/status.
 Job = Mapping[str, Any]
+# This is the part of a Job that is about one group.
+Row = Mapping[str, Any]
 
 
-def known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, GroupState]:
+def known_states(
+    job: Job, present: Mapping[str, Row], chronicle: Chronicle
+) -> dict[str, GroupState]:
     """Return the groups' states from the raw status, where they should override the events.
 
     `present` has the rows of the connected groups, by name.
     """
+    # These groups are absent, and the job waits for them because they may hold its state.
     missed = dict.fromkeys(row["group"] for row in job["missed"])
     # Each loop overrides the loops before it. A group that ends up with None is left out of the
     # result, and so keeps its state from the events.
@@ -43,7 +48,7 @@ def known_states(job: Job, present: Job, chronicle: Chronicle) -> dict[str, Grou
     return {name: state for name, state in states.items() if state is not None}
 
 
-def _state_by_agents(report: Job, by_events: GroupState) -> GroupState | None:
+def _state_by_agents(report: Row, by_events: GroupState) -> GroupState | None:
     """Return a group's state by its agents' reports, or None to keep the state `by_events`."""
     if report["exit_code"] is None:
         # The group has not ended. If its agents see steps while the events say that it is still
@@ -56,7 +61,7 @@ def _state_by_agents(report: Job, by_events: GroupState) -> GroupState | None:
     return GroupState.LEFT if report["exit_code"] in (CODE_OK, CODE_DRAINED) else GroupState.FAILED
 
 
-def _state_of(row: Job) -> GroupState | None:
+def _state_of(row: Row) -> GroupState | None:
     """Return a connected group's state by its raw row, or None to keep the state from events."""
     match row["state"]:
         case "member":
