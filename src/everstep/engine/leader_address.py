@@ -31,7 +31,7 @@ STORE_TIMEOUT_S = 2.0
 class LeaderAddress:
     """The leader's entry in the store. The leader calls `publish`, and a follower `locate`."""
 
-    # The address of the siblings' store, and its key. `locate` sets this.
+    # The address of the siblings' store, and the `auth_key` to connect with. `locate` sets this.
     siblings_store_access: tuple[str, bytes]
 
     def __init__(self, settings: ManagerSettings, token: bytes) -> None:
@@ -44,7 +44,7 @@ class LeaderAddress:
         self._store.set(self._entry_name, f"{channel} {secret} {siblings_store}")
 
     def locate(self) -> tuple[str, int, bytes]:
-        """Return the leader's host, port and key. Raises OSError until it has published them.
+        """Return the leader's host, port and `auth_key`. Raises OSError until it has published.
 
         After a restart, the store may still have the previous leader's entry. So the channel calls
         this again before each try to connect.

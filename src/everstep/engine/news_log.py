@@ -46,51 +46,51 @@ class NewsLog:
         self._has_agent = has_agent
         self._open_round: _OpenRound | None = None
 
-    def write(self, line: Log, replica: Replica | Follower) -> None:
-        """Log the line at debug level. If it matters to the user, also log it as a sentence."""
+    def write(self, record: Log, replica: Replica | Follower) -> None:
+        """Log the record at debug level. If it matters to the user, also log it as a sentence."""
         if self._log.isEnabledFor(logging.DEBUG):
             member = replica.member
-            text = " ".join(f"{name}={value}" for name, value in line.fields.items())
-            extra = {"everstep": {"event": line.event, **line.fields, "member": str(member)}}
-            self._log.debug("%s %s member=%s", line.event, text, member, extra=extra)
-        match line:
+            text = " ".join(f"{name}={value}" for name, value in record.fields.items())
+            extra = {"everstep": {"event": record.event, **record.fields, "member": str(member)}}
+            self._log.debug("%s %s member=%s", record.event, text, member, extra=extra)
+        match record:
             case NothingLeftToDo():
-                self._log.warning("%s", line.detail)
+                self._log.warning("%s", record.detail)
             case OperatorNeeded():
-                self._log.warning("%s", line.why)
+                self._log.warning("%s", record.why)
             case JoinedWithinIteration():
                 self._log.warning(
                     "a group has waited %d steps for the beginning of an iteration, and joins now. "
                     "If your loop has several optimizers, let manager.current_step() say whose "
                     "turn it is",
-                    line.steps,
+                    record.steps,
                 )
             case Left():
                 consequence = "no other group stays, so the job ends"
-                if line.others_stay:
+                if record.others_stay:
                     consequence = "the others go on"
                 # A warning explains the script's end even if nobody has set up logging.
                 self._log.warning(
-                    "this group leaves the job at step %d, as asked; %s", line.step, consequence
+                    "this group leaves the job at step %d, as asked; %s", record.step, consequence
                 )
             case SteppedAside(setback=Setback.LATE):
-                self._log.info("this group steps aside: %s", line.detail)
+                self._log.info("this group steps aside: %s", record.detail)
             case SteppedAside(stays_out=False):
-                self._log.warning("this group cannot join, and tries again: %s", line.detail)
+                self._log.warning("this group cannot join, and tries again: %s", record.detail)
             case SteppedAside():
                 self._log.error(
                     "this group cannot join, and stays out until it is started again: %s",
-                    line.detail,
+                    record.detail,
                 )
             case RoundOpened() | RoundDecided():
-                self._log_round(line, replica.quorum)
+                self._log_round(record, replica.quorum)
 
-    def _log_round(self, line: RoundOpened | RoundDecided, quorum: Quorum | None) -> None:
+    def _log_round(self, record: RoundOpened | RoundDecided, quorum: Quorum | None) -> None:
         """Log which groups a failure round has removed. Under an agent, the agent logs that."""
         if self._has_agent or quorum is None:
             return
-        if isinstance(line, RoundOpened):
-            self._open_round = _OpenRound(line, quorum, time.monotonic())
+        if isinstance(record, RoundOpened):
+            self._open_round = _OpenRound(record, quorum, time.monotonic())
             return
         opening = self._open_round
         if opening is None:

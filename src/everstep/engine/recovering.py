@@ -1,15 +1,15 @@
 """Brings a rank into a new quorum, and lends the training state to that quorum's joiners.
 
-To *settle* is to build the quorum's process group (`presence.process_group`) and exchange claims, in which
-each member says which state it has (rank_claim.py). Some members, the *donors*, then *lend* their
-state: they let the joiners read the live tensors, without a copy. The joiners' side is in
-taking_over.py. If nobody has the state, it may come from a checkpoint (held_state.py). This file
-also triggers the writing of checkpoints.
+To *settle* is to build the quorum's process group and exchange claims, in which each member says
+which state it has (rank_claim.py). Some members, the *donors*, then *lend* their state: they let
+the joiners read the live tensors, without a copy. The joiners' side is in taking_over.py. If nobody
+has the state, it may come from a checkpoint (held_state.py). This file also triggers the writing of
+checkpoints.
 
 The member's state machine (`presence.replica`) decides what is due, and the Stepper then calls
 `Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.
 
-"This rank" is this process. But a variable named `rank` is a group's position in the quorum.
+"This rank" is this process. A *quorum rank* is a group's position in the quorum.
 """
 
 import contextlib
@@ -107,20 +107,21 @@ class Recovery:
                 # The loaded checkpoint is of another step. The machine will make a new claim.
                 return
         with presence.changed:
-            rank = presence.replica.rank
+            quorum_rank = presence.replica.rank
             round_ = presence.replica.round
-        if rank is None:
+        if quorum_rank is None:
             # This member is no longer in the quorum.
             return
         group = presence.process_group
-        if self.transfers.quorum is not None and round_ != self._round:
+        old_quorum = self.transfers.quorum
+        if old_quorum is not None and round_ != self._round:
             # There has been a failure round. Its Notice usually aborts the old quorum's
             # collectives. If it has not, others may still wait for this member in one of them.
-            group.abort(self.transfers.quorum.id)
+            group.abort(old_quorum.id)
         self._round = round_
         membership = Membership(
             quorum_id=quorum.id,
-            rank=rank,
+            rank=quorum_rank,
             size=len(quorum.members),
             store=quorum.store,
             timeout_s=presence.replica.config.collective_timeout_s,
@@ -137,10 +138,11 @@ class Recovery:
             warms_up=True,
         )
         claims = tuple(map(unpack_claim, group.configure(membership, pack_claim(own))))
-        check_same_setup(claims, rank)
+        check_same_setup(claims, quorum_rank)
         self._tell_checkpoints(quorum, claims)
-        self.transfers.enter(quorum, rank, claims)
-        # All members must warm up or none, and a member of release 0.2 never does.
+        self.transfers.enter(quorum, quorum_rank, claims)
+        # `warm_up` opens NCCL's connections ahead of the first large reduction. Either all members
+        # call it or none, and a member of release 0.2 never does.
         if all(each.warms_up for each in claims):
             group.warm_up()
         # Some members' scripts may have received more of this step's results than others.
@@ -152,9 +154,9 @@ class Recovery:
         if plan is not None:
             # Every member has used the new process group, so the old ones can be closed.
             group.release_previous()
-            # The keys of `source_of` are the ranks of the members that must fetch the state.
+            # The keys of `source_of` are the quorum ranks of the members that must fetch the state.
             has_joiners = bool(plan.source_of)
-            if has_joiners and rank not in plan.source_of:
+            if has_joiners and quorum_rank not in plan.source_of:
                 self._lend(plan)
 
     def _tell_checkpoints(self, quorum: Quorum, claims: Sequence[RankClaim]) -> None:
@@ -190,13 +192,14 @@ class Recovery:
         anyway, since the step cannot commit before the joiners take part. For a partial member,
         this waits only until it has enough of the state to run along.
 
-        Raises StepInterrupted if the barrier fails. Even then, no joiner reads the tensors after
-        this call has ended.
+        The wait is a barrier, which each joiner enters after its fetch. Raises StepInterrupted if
+        the barrier fails. Even then, no joiner reads the tensors after this call has ended.
         """
         presence = self._presence
         started_at = time.monotonic()
         summary = ""
-        joiners = plan.receivers_of(self.transfers.rank)
+        quorum_rank = self.transfers.rank
+        joiners = plan.receivers_of(quorum_rank)
         with contextlib.ExitStack() as loans:
             if joiners:
                 with presence.timekeeper.section("snapshot"):
@@ -221,27 +224,21 @@ class Recovery:
             presence.log.debug("sent %s send_ms=%.1f", summary, ms_since(started_at))
 
     def _book_wait_for_joiners(self) -> None:
-        """Have the time from now on counted as waiting for joiners.
-
-        `book` lets the machine choose what the time counts as. The machine chooses waiting because
-        its plan has joiners.
-        """
+        """Count the time from now on as waiting for joiners."""
         presence = self._presence
         with presence.changed:
+            # While the machine's plan has joiners, `book` counts the time as waiting.
             presence.timekeeper.book(presence.replica.next_move())
 
     def _snapshot(self, plan: RecoveryPlan, joiner: int) -> Snapshot:
-        """Return the snapshot to lend.
-
-        If the state cannot be lent, this returns a refusal for the joiner, and this rank trains on.
-        But before the history's first step there is no training to lose, and the error is raised.
-        """
+        """Return the snapshot to lend, or a refusal that tells the joiner why there is none."""
         lineage = plan.lineage
         if joiner in plan.partial:
             # A partial member needs a snapshot that it can read in chunks.
             return self.lender.snapshot()
-        # `genesis` is the lineage of a history in which no step has been committed yet.
-        if lineage == genesis(lineage.history, lineage.step):
-            # Unlike `self._state.lend()`, this does not turn an error into a refusal.
+        is_before_first_step = lineage == genesis(lineage.history, lineage.step)
+        if is_before_first_step:
+            # There is no training to lose yet, so an error here is simply raised.
             return Snapshot.lend(self._state.save())
+        # `lend` turns an error into a refusal, so that this rank trains on.
         return self._state.lend()

@@ -32,7 +32,7 @@ OTHER_VARIABLES = {
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Option:
-    """One option. Its name is also its key in a file, and its attribute of ParsedOptions."""
+    """One option. Its name is also its key in a config file, and its attribute of ParsedOptions."""
 
     # option_table.py fills in `name` and `tool`, from the attribute and the class that declare it.
     name: str = ""

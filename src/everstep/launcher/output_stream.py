@@ -3,6 +3,9 @@
 The *agent* is a node's `everstep run`. worker_logs.py decides where each stream goes, and makes an
 OutputStream for each one that passes through the agent. An OutputStream also keeps the end of the
 output, which is shown as the worker's *last words* if the worker dies.
+
+A stream with a log file comes through a pipe. A stream for the console alone comes through a
+pseudo-terminal, and its LogFile is /dev/null.
 """
 
 import contextlib
@@ -72,7 +75,7 @@ class OutputStream(threading.Thread):
         super().__init__(name="everstep-logs", daemon=True)
         self._fd = fd
         self._file = file
-        # The stream of a pseudo-terminal has no log file, and is given /dev/null instead.
+        # Where the output goes. This text is printed above the worker's last words.
         self.destination = "the console" if file.path == os.devnull else file.path
         self._console = console
         self._prefix = prefix

@@ -240,8 +240,8 @@ def manager_settings(
     for an invalid argument or variable.
     """
     env = os.environ if environ is None else environ
-    # Copy torch's variables before the update below, since the script's existing process groups
-    # still use the old values.
+    # The script's existing process groups still use the values from before the update below.
+    # Save those values, so that collectives/nccl.py can check them.
     nccl_environment = {name: value for name, value in env.items() if name.startswith("TORCH_")}
     if others.get("backend") == "nccl" and environ is None:
         os.environ.update(NCCL_VARIABLES | missing_nccl_defaults(os.environ))
@@ -268,7 +268,7 @@ def manager_settings(
     if replica_groups is None:
         replica_groups = count_in(env, "NUM_REPLICA_GROUPS")
     if proactive_recovery is None:
-        proactive_recovery = _flag_in(env, "EVERSTEP_PROACTIVE_RECOVERY", "1")
+        proactive_recovery = _flag_in(env, "EVERSTEP_PROACTIVE_RECOVERY", default="1")
     return ManagerSettings(
         lighthouse=lighthouse_url(address, address_source) if address is not None else None,
         job_id=job_id,

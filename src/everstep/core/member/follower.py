@@ -60,7 +60,7 @@ from everstep.core.messages import (
 from everstep.core.recovery import RecoveryReport
 from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 
-# A follower sends its leader a beat at least this often.
+# A *beat* is a follower's heartbeat to its leader. A follower sends one at least this often.
 BEAT_S = 0.125
 
 
@@ -83,7 +83,7 @@ class Follower(ReplicaState):
         self._began: dict[int, Beginning] = {}
         self._decided: dict[int, Outcome] = {}
         self._attempts_ended = 0
-        # The interval of the group's heartbeats, as the lighthouse has set it.
+        # The lighthouse expects a heartbeat from the leader at this interval.
         self.beat_interval_s = 0.0
         # The newest quorum whose collectives this rank has aborted.
         self._severed: QuorumId | None = None
@@ -121,7 +121,7 @@ class Follower(ReplicaState):
         return None
 
     def beat(self, now: float) -> RankBeat:
-        """Return what this rank's training thread does, for the group's heartbeat."""
+        """Return a beat, which tells the leader what this rank's training thread does."""
         heartbeat = self.heartbeat(now)
         # A follower uses `next_beat_at` only to detect pauses: if the next beat comes long after
         # that time, `heartbeat` concludes that the process was paused.
@@ -216,8 +216,9 @@ class Follower(ReplicaState):
             self._has_to_apply = True
         has_lost_state = had_state and view.evictions != self.evictions
         if has_lost_state:
-            # `_copy_fields` is about to overwrite `units`, so save that count. This rank's script
-            # must still get those units, since the leader's script may have got them already.
+            # The current attempt is dropped with the state. The leader's script may already have
+            # that attempt's reduced units, so this rank's script must get them too.
+            # Save their count before `_copy_fields` overwrites it.
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
         is_new_round = view.round != self.round
         self._copy_fields(view)
@@ -253,6 +254,7 @@ class Follower(ReplicaState):
         self.beat_interval_s = view.beat_interval_s
         self._is_comparing = view.is_comparing
         self.partial = view.partial
+        # `self.rank` is the group's position in the quorum, not this process's rank in the group.
         self.is_partial = view.lineage is not None and self.rank in view.partial
         self.needs_all_at_once = view.needs_all_at_once
         self.donor = view.donor

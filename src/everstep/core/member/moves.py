@@ -65,7 +65,7 @@ class Vote(msgspec.Struct, frozen=True):
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Load the fetched state now, whatever else has happened, and report Applied.
+    """Load the fetched state and report Applied, even after a failure or after leaving the job.
 
     In a group of several ranks, each rank gets this move once all of them have fetched their parts.
     The donors must not change their state during a fetch, so they wait in a collective meanwhile.
@@ -105,8 +105,8 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     # A digest of which samples each member has contributed, and of the quorum in which each unit
     # was reduced. It goes into the lineage.
     samples: bytes = b""
-    # A digest of only how much data each member has drawn. The ranks of a group may differ in
-    # `samples`. But if they differ in `shares`, the group votes no.
+    # A digest of how much data each member has drawn. If a group's ranks differ in this digest, the
+    # group votes no. They need not agree on `samples`.
     shares: bytes = b""
     # A digest (62 bits at most) of a part of this rank's weights, or None to skip the comparison.
     weights: int | None = None

@@ -2,19 +2,27 @@
 
 This is a state machine. launcher/agent.py feeds it the events of restart_events.py, and performs
 the actions that it returns. A *start* is one life of a group's workers, and to *give up* a group is
-to stop restarting it. Each replica group of the node is in one of the stages that group_state.py
-explains. Usually it is JOINING a rendezvous round, RUNNING, STOPPING, perhaps PAUSING, and JOINING
-again, until it has ENDED. It is FINISHED while only its other nodes are still at work.
+to stop restarting it. To *drain* a node is to ask it to end, for example by a signal.
 
-The policy (restart_config.py) says which workers start again after a failure, and budget.py says
-how often. Only failures use up the budget. A restart is free if other nodes have ended the
-rendezvous round, if new nodes have come, or if this node was evicted. To *drain* a node is to ask
-it to end, for example by a signal.
+Each replica group of the node is in one of the stages that group_state.py explains. Usually it is
+JOINING a rendezvous round, RUNNING, STOPPING, perhaps PAUSING, and JOINING again, until it has
+ENDED. It is FINISHED while only its other nodes are still at work.
+
+The *policy* says which workers start again after a failure:
+
+- ANY_FAILED: all workers of the job.
+- GROUP: the workers of the failed replica group.
+- MIN_HEALTHY: none while enough nodes are healthy. The failure is *tolerated*, and the group stays
+  RUNNING. Once too few nodes are healthy, the lighthouse ends the round, and all start again.
+
+The *budget* (budget.py) says how often workers start again. Only failures use it up. A restart is
+free if other nodes have ended the rendezvous round, if new nodes have come, or if this node was
+evicted.
 
 Two kinds of failure are never followed by a restart:
 
-- A failure that would recur, such as a missing module, ends the job. This holds only while
-  no start of the group has committed a step.
+- Before the group has ever trained, a failure that would recur ends the job. A missing module is
+  such a failure.
 - A worker that exits with a code of NO_RESTART_CODES ends its group on all nodes.
 
 A node that gives up a group closes the group's rendezvous with an exit code. The group's other
@@ -217,23 +225,28 @@ class RestartMachine:
         if group.alive:
             return []
         if group.is_closed:
-            # The group succeeds even if MIN_HEALTHY has let a failure of this node pass, since the
+            # The group succeeds even if MIN_HEALTHY has tolerated a failure on this node, since the
             # other nodes have done the work.
             return group.end(SUCCESS)
         if group.failures:
-            # The lighthouse will either end the rendezvous round, or close the rendezvous.
+            # Another worker of this node has failed earlier, and MIN_HEALTHY has tolerated that.
+            # The group stays RUNNING until the lighthouse ends the round or closes the rendezvous.
             return []
-        if group.nodes_in_round == 1 and group.has_departed:
-            # The workers have left the job before its training was done, for example in a drain. So
-            # the rendezvous stays open, and a spare or a new node can run this group.
-            return group.end(SUCCESS)
         if group.nodes_in_round == 1:
-            group.is_closed = True
-            close = CloseGroup(group.name, "its only node has finished")
-            return [close, *group.end(SUCCESS)]
+            return self._end_on_only_node(group)
         # The lighthouse closes the rendezvous when the other nodes have finished, too.
         group.stage = GroupStage.FINISHED
         return [ReportHealth(group.name, NodeHealth.FINISHED)]
+
+    def _end_on_only_node(self, group: GroupState) -> list[RestartAction]:
+        """End a group of one node with success. Close its rendezvous if the training is done."""
+        if group.has_departed:
+            # The workers have left the job before its training was done, for example in a drain. So
+            # the rendezvous stays open, and a spare or a new node can run this group.
+            return group.end(SUCCESS)
+        group.is_closed = True
+        close = CloseGroup(group.name, "its only node has finished")
+        return [close, *group.end(SUCCESS)]
 
     def _on_failure(self, group: GroupState, gone: WorkerGone, now: float) -> list[RestartAction]:
         group.failures += 1
@@ -255,8 +268,8 @@ class RestartMachine:
                 ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
         # The budget gives up a group that keeps raising the same exception before its first step.
-        # A script that counts no steps always seems to be before its first step, so the budget is
-        # not told its exception.
+        # A script that counts no steps would meet that rule however long it has trained. So its
+        # exception is kept from the budget.
         raised = gone.raised if _counts_steps(group, gone) else ""
         return self._ask_budget(group, why, now, raised)
 
@@ -266,7 +279,7 @@ class RestartMachine:
             case GroupStage.RUNNING if closed.exit_code is not None:
                 return group.stop_for_good(_closed_by_others(closed), self._config, now)
             case GroupStage.RUNNING if group.failures and not group.alive:
-                # MIN_HEALTHY has let this node's failure pass, and the others have done the work.
+                # MIN_HEALTHY has tolerated this node's failure, and the others have done the work.
                 return group.end(SUCCESS)
             case GroupStage.STOPPING if group.outcome is None:
                 group.outcome = _closed_by_others(closed)
@@ -307,7 +320,8 @@ class RestartMachine:
         self, group: GroupState, request: RestartRequested, now: float
     ) -> list[RestartAction]:
         is_ending = group.stage is GroupStage.STOPPING and group.outcome is not None
-        if self._is_draining or group.is_last_start or is_ending:
+        is_job_stopped = group.is_last_start
+        if self._is_draining or is_job_stopped or is_ending:
             return []
         self._budget.forgive(group.name)
         # If the group is PAUSING, the tick that follows this event then ends the pause.
