@@ -1,8 +1,8 @@
-"""Reports how far a joiner has come that copies the state while the others train.
+"""Reports the progress of a *catch-up*, in which a joiner copies the state while the others train.
 
-Such a catch-up consists of many fetches (catching_up.py). People see it as one recovery, so their
-figures are added up in one RecoveryReport, which the heartbeats carry to the lighthouse. The first
-fetch is the *entry*, which the joiner makes before its first step.
+A catch-up consists of many fetches (catching_up.py). The first fetch is the *entry*, which the
+joiner makes before its first step. The figures of all fetches are added up in one RecoveryReport,
+so that people see one recovery. The heartbeats carry that report to the lighthouse.
 """
 
 import time

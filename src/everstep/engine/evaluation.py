@@ -12,7 +12,8 @@ are at the same place of the script. Each gets a *share* of the batches. There a
    in which they are added change.
 
 A group that has only run along in the last step is a *listener*, and has no share. It receives the
-sums of the others, so that its script acts on the same number as theirs.
+sums of the others, so that its script acts on the same result as theirs. Listeners count as members
+here, and have the last numbers, from `share_count` on.
 
 If the ranks of a group hold copies of the model, they divide the group's share among them. Rank r
 does all of the above with rank r of the other groups, and then the ranks of each group add up their

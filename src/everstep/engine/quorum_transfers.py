@@ -22,11 +22,15 @@ class QuorumTransfers:
         # The quorum whose process group was built last, and this member's rank in it.
         self.quorum: Quorum | None = None
         self.rank = 0
-        # For each member, where its process with the same RANK as this process serves the state.
+        # Where each member serves its state to this process. If groups have several processes, the
+        # n-th process of one group transfers only with the n-th process of another.
         self._addresses: Sequence[str] = ()
 
     def enter(self, quorum: Quorum, rank: int, claims: Sequence[RankClaim]) -> None:
-        """Note the quorum whose process group has just been built, and its members' addresses."""
+        """Note the quorum whose process group has just been built, and its members' addresses.
+
+        `claims` has what each member has told of itself in that process group's first operation.
+        """
         self.quorum = quorum
         self.rank = rank
         # A follower's address is in its claim. A leader's address is in the quorum instead.
@@ -59,9 +63,11 @@ class QuorumTransfers:
     def wait_in_barrier(self) -> None:
         """Wait in the barrier at which donors and joiners meet after the transfers.
 
-        A transfer may take any time, so the barrier is *patient*: it has no timeout. If a member
-        dies, the lighthouse's Notice of that failure aborts the barrier. With the Manager's
-        `proactive_recovery=False` a Notice does not abort it, so the barrier then has a timeout.
+        The Manager's `proactive_recovery` decides what ends the wait if a member dies:
+
+        - If True, the lighthouse's Notice of the failure aborts the barrier. The barrier is then
+          *patient*: it has no timeout, since a transfer may take any time.
+        - If False, a Notice does not abort the barrier, so the barrier has a timeout.
         """
         self._presence.process_group.meet(
             is_patient=self._presence.replica.config.proactive_recovery

@@ -9,7 +9,8 @@ The longer moves have files of their own: recovering.py settles, taking_over.py 
 votes, and unequal_digests.py compares. This file keeps the order of the moves, and the reductions.
 
 An *attempt* is one try at a step. A *unit* is the reductions whose results the script gets at once,
-such as those of one backward pass. The *journal* holds the attempt's units (journal.py).
+such as those of one backward pass. The *journal* holds the attempt's units (journal.py). A *header*
+is a small reduction that tells every member which samples each has put into the step (header.py).
 
 `presence.process_group` is the process group that connects this rank with the same rank of the other
 replica groups. But `presence.group_rank` and `presence.group_size` are about this replica group.
@@ -162,9 +163,10 @@ class Stepper:
             return False
         replica = self._replica
         if self._presence.group_size > 1 and not replica.lighthouse:
-            # Save before GroupDrained can be raised below. Without a lighthouse, a group does not
-            # wait for a vote to leave, so its ranks may notice the leaving at different times. A
-            # rank that has not noticed may be waiting for this one in a collective `state_dict()`.
+            # Without a lighthouse, a group leaves without a vote, so its ranks may notice that at
+            # different times. A rank that has not noticed yet begins the save that is due, and may
+            # wait for this rank in a collective `state_dict()`. So this rank saves too, before it
+            # can raise GroupDrained below.
             self._save_if_due()
         with self._presence.changed:
             if self._presence.is_leave_requested or (
@@ -207,10 +209,19 @@ class Stepper:
             self._drive(lambda move: isinstance(move, Reduce))
 
     def append(self, reduction: Reduction, *, is_scripts_own: bool = False) -> None:
-        """Add a reduction to the step. Issue it at once, unless a failure is being handled."""
+        """Add a reduction to the step. Issue it at once, unless a failure is being handled.
+
+        `is_scripts_own` is True if the script has asked for it, as with `manager.allreduce`.
+        """
         self.begin()
         if is_scripts_own:
             self._attempt.own_reductions += 1
+        self._provide_header(reduction)
+        self._journal.append(reduction)
+        self._issue_if_possible()
+
+    def _provide_header(self, reduction: Reduction) -> None:
+        """Add a header if this reduction is the first of the step, or of a backward pass."""
         headers = self._attempt.headers
         # A bucket of gradients may carry the header along, which saves a collective. If `carry`
         # refuses, or there is no bucket, the header becomes a reduction of its own.
@@ -223,7 +234,8 @@ class Stepper:
         elif carrier is not None:
             # A later bucket of the pass does not send the header, but scales its result by it.
             carrier.header = headers[-1]
-        self._journal.append(reduction)
+
+    def _issue_if_possible(self) -> None:
         with self._presence.changed:
             move = self._replica.next_move()
             if self._is_decided():
@@ -409,11 +421,12 @@ class Stepper:
         The error forces a new process group, which is the only way out of an operation that some
         members have begun already. If nothing is turned off, this returns.
         """
+        is_own_operation_required = not self._journal.awaits_optional
         if not agree_to_give_up_optional(
             self._presence,
             self.along,
             quorum,
-            is_needed=not self._journal.awaits_optional,
+            is_needed=is_own_operation_required,
             own_reductions=self._attempt.own_reductions,
         ):
             return
@@ -457,7 +470,8 @@ class Stepper:
         """
         self._issue_among_whole_members(quorum)
         if self._attempt.headers:
-            # The digest is computed now, while the other members' gradients are on their way.
+            # The vote compares a digest of the members' weights. The digest is computed now, while
+            # the other members' gradients are on their way.
             self._attempt.weights = self._attempt.weights or self._voter.weights_digest(self._begun)
         self._journal.wait_next()
         # `given` counts the units before the one just reduced, and units are numbered from 0.

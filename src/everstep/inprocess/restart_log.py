@@ -1,8 +1,8 @@
 """Tells people why a call of a restartable function has failed, and that it is called again.
 
 restartable.py uses this. An *attempt* is one call of the function on all ranks, and `Begin` is the
-message that announces one (core/restarts/calls.py). Its *culprit* is the rank whose failure has
-ended the attempt before.
+message that announces one (core/restarts/calls.py). `Begin.culprit` is the rank whose failure has
+ended the previous attempt.
 """
 
 import logging

@@ -1,18 +1,20 @@
 """Finds the job's lighthouse for an agent, with failover or without.
 
-The lighthouse is the server that coordinates a job. Without failover, the command line says where
-it is (embedded.py). With failover, each agent (a node's `everstep run`) joins the job's *council*.
-The council elects the agent that runs the lighthouse, and elects another if that agent's node is
-lost. Workers connect to their own agent's door, which leads to the current lighthouse.
+The lighthouse is the server that coordinates a job. An agent is a node's `everstep run`. An
+*endpoint* is an address in `--rdzv-endpoint`. `Failover` has three modes:
 
-An *endpoint* is an address in `--rdzv-endpoint`. Agents look for the council there, and an agent
-that listens at an endpoint creates the council if there is none.
+- OFF: The command line says where the lighthouse is (embedded.py).
+- ON: Each agent joins the job's *council*. Agents look for the council at the endpoints, and an
+  agent that listens at an endpoint creates the council if there is none. The council elects the
+  agent that runs the lighthouse, and elects another if that agent's node is lost. Workers connect
+  to their own agent's door, which leads to the current lighthouse.
+- IF_REGROUPED: The job begins as a *plain world*, which has no replica groups, as under torchrun.
+  Only the agent at the endpoint is in the council. The other agents ask the council where the
+  lighthouse is, and connect to the lighthouse directly. The script may later ask to be restarted
+  as replica groups. Then all agents join the council (`Access.regroup`).
 
-A *plain world* is a job without replica groups, as under torchrun. It needs no failover at first,
-but its script may ask to be restarted as replica groups. If those would get failover
-(`Failover.IF_REGROUPED`), the agent at the endpoint creates a council, and stays its only agent for
-now. The other agents ask the council where the lighthouse is, and connect to it directly. They join
-the council in `Access.regroup`.
+An agent talks to the council through a `FailoverNode`. A `Standing` is what the agent knows of the
+council at one moment.
 """
 
 import contextlib
@@ -86,9 +88,9 @@ class Access:
         store_host, _ = store
         if is_this_host(store_host):
             return meeting
-        # Only node 0 has a `store` in its settings. Here the address names another machine: the
-        # former node 0, which this node has replaced. That dead machine must not become the
-        # workers' MASTER_ADDR.
+        # The job's node 0 has died, and this machine has replaced it. Only node 0 has a `store` in
+        # its settings, and that address still names the dead machine. The workers must not get the
+        # address as their MASTER_ADDR.
         return dataclasses.replace(meeting, store=None)
 
     def open(self) -> None:
@@ -114,8 +116,8 @@ class Access:
     def _join(self, *, has_failover: bool) -> None:
         """Find the council, wait for its leader, and set `url`.
 
-        `has_failover` is False for a plain world. An agent that listens at no endpoint then runs
-        its FailoverNode only to find the lighthouse, and stops it again on return.
+        If `has_failover` is False, only an agent at an endpoint stays in the council. Any other
+        agent runs its FailoverNode just until it has found the lighthouse.
         """
         settings = self._settings
         with contextlib.ExitStack() as stack:
@@ -134,9 +136,12 @@ class Access:
                 stack.enter_context(node.running())
                 news = self._watch(stack, node, config, is_quiet=not has_failover)
                 standing = _wait_for_leader(node, settings)
-            # The leader is None only if a server without failover answers at an endpoint.
-            if standing.leader is None or not stays_in_council:
-                self._connect_directly(standing)
+            if standing.leader is None:
+                # There is no council, but a server without failover answers at an endpoint.
+                self._connect_to_server_without_failover(standing)
+                return
+            if not stays_in_council:
+                self._connect_to_leader(standing.leader, standing)
                 return
             self.url = url
             self.hosted = node
@@ -207,28 +212,27 @@ class Access:
         stack.enter_context(news.watching())
         return news
 
-    def _connect_directly(self, standing: Standing) -> None:
-        """Connect straight to the lighthouse, without joining the council.
-
-        If `standing` has no leader, a lighthouse without failover is expected at an endpoint.
-        Otherwise this node belongs to a plain world, and may join the council later (`regroup`).
-        """
+    def _connect_to_server_without_failover(self, standing: Standing) -> None:
         endpoints = self._settings.meeting.endpoints
-        if standing.leader is None:
-            # `standing.foreign` has the addresses that answer, but not as this job's council.
-            address = next(endpoint for endpoint in endpoints if endpoint in standing.foreign)
-            if self._settings.meeting.failover is Failover.ON:
-                log.info("no failover: at %s, %s", address, standing.reasons[address])
-        else:
-            # Connect to the leader, if possible at the address that the user gave.
-            first_endpoint = endpoints[0]
-            # `standing.reasons` has an entry for each address at which the job was not found.
-            is_job_there = first_endpoint not in standing.reasons
-            # An agent at an endpoint always offers to be a voter. So if the council has just one
-            # voter, the agent at the endpoint is presumably that voter, and leads.
-            is_leader_there = is_job_there and len(standing.voters) == 1
-            address = first_endpoint if is_leader_there else standing.leader.address
-            self._council_address = address
+        # `standing.foreign` has the addresses that answer, but not as this job's council.
+        address = next(endpoint for endpoint in endpoints if endpoint in standing.foreign)
+        if self._settings.meeting.failover is Failover.ON:
+            log.info("no failover: at %s, %s", address, standing.reasons[address])
+        self.url = f"http://{address}"
+
+    def _connect_to_leader(self, leader: Peer, standing: Standing) -> None:
+        """Connect straight to the council's leader, if possible at the address that the user gave.
+
+        This agent stays outside the council, and may join it later (`regroup`).
+        """
+        first_endpoint = self._settings.meeting.endpoints[0]
+        # `standing.reasons` has an entry for each address at which the job was not found.
+        is_job_there = first_endpoint not in standing.reasons
+        # An agent at an endpoint always offers to be a voter. So if the council has just one voter,
+        # the agent at the endpoint is presumably that voter, and leads.
+        is_leader_there = is_job_there and len(standing.voters) == 1
+        address = first_endpoint if is_leader_there else leader.address
+        self._council_address = address
         self.url = f"http://{address}"
 
     def _end(self, node: FailoverNode) -> None:

@@ -76,9 +76,10 @@ class RankBlocks:
         slot = groups.index(me) * share.total + share.number
         slots = len(groups) * share.total
         have_slots_changed = (slot, slots) != (self._slot, self._slots)
-        # If a GradScaler skips a step, `step_decided` is not called. The reduced blocks stay in
-        # `used`, and normally commit with the next step. But if the slots change they are drawn
-        # again, so that this rank is not ahead of a member that has just joined.
+        # When a GradScaler skips a step, that step's reduced blocks are left over in `used`.
+        # - With the same slots, these blocks commit with the next step.
+        # - With changed slots they are drawn again. Otherwise this rank would be ahead of a member
+        #   that has just joined.
         if self._reduced_blocks and have_slots_changed:
             self.used.clear()
             self._reduced_blocks = 0
@@ -184,9 +185,11 @@ class RankBlocks:
         """Return what this rank has drawn for the step at hand, which the other members are told.
 
         The engine calls this when it reduces gradients. `draws` says how many of this rank's blocks
-        commit with the step. `weight` says how much its gradients count in the average: once for
-        each batch that `steps()` has handed out, or once in all with `batches()`. With a weight of
-        0 they do not count.
+        commit with the step.
+
+        `weight` says how many times this rank's gradients count in the average. If the script loops
+        over `sampler.steps()`, a step may have several batches, and the weight is their number. In
+        a loop over `sampler.batches()` the weight is 1. A rank without a block has the weight 0.
         """
         self._reduced_blocks = len(self.used)
         if not self.used:

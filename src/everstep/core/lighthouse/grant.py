@@ -4,6 +4,9 @@ failure_rounds.py calls these functions once decision.py has counted the members
 there are *survivors*, the members that go on. They become the next quorum, and get a Grant that
 says what becomes of the interrupted step. Every other member of the old quorum or of a proposal
 is *left out*.
+
+If nobody holds the state and no step has ever committed, there is no Grant. `abandon_founding` then
+closes the round.
 """
 
 from everstep.core.lighthouse.decision import contradicting, resolve
@@ -39,8 +42,8 @@ def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) ->
     state.latest_proposal = None
     causes = dict(state.suspects)
     state.suspects.clear()
-    # A group that has returned after a failure is *relieved* of further steps once all older
-    # members have finished the training (ending.py).
+    # The Grant names the *relieved* survivors, which vote on no further step. They have rejoined
+    # after a failure, and all older members have finished the training (ending.py).
     relieved = tuple(m for m in state.ending.relieved_in(old) if m in kept)
     for member in left_out:
         has_said_goodbye = member in state.departed
@@ -97,8 +100,7 @@ def _leave_out(
             report is not None and not report.has_state and member not in causes
         )
         if answered_without_state and state.roster.is_connected(member):
-            state.joiners.add(member)
-            state.note_gone(member.replica_id)
+            _make_joiner_without_state(state, member)
         elif not old.is_member(member) and member in state.joiners and member not in causes:
             # This joiner was proposed but never switched in. It waits for the next proposal.
             continue
@@ -112,6 +114,12 @@ def _leave_out(
         why = _why_left_out(state, member, causes.get(member))
         out += evict(state, member, why)
     return out
+
+
+def _make_joiner_without_state(state: JobState, member: MemberId) -> None:
+    state.joiners.add(member)
+    # The member lives on. "Gone" means only that its group holds no state.
+    state.note_gone(member.replica_id)
 
 
 def _why_left_out(state: JobState, member: MemberId, cause: Cause | None) -> str:
@@ -131,8 +139,7 @@ def abandon_founding(state: JobState) -> list[Effect]:
     out: list[Effect] = [Log("founding abandoned", {"quorum": str(state.current.id)})]
     for member in state.current.member_ids:
         if member in state.round.reports and state.roster.is_connected(member):
-            state.joiners.add(member)
-            state.note_gone(member.replica_id)
+            _make_joiner_without_state(state, member)
         else:
             out += evict(state, member, "the first quorum is formed again, without it")
     state.forget_quorums()

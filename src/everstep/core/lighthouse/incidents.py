@@ -65,27 +65,32 @@ class Incidents:
         agent will report it, so the report is made here.
         """
         group = member.replica_id
-        workers = [worker for worker in self._state.workers_of(member) if worker]
-        if not workers:
-            # A worker has a name only if an agent has started it.
+        # A worker that no agent has started has the name "".
+        worker_names = [name for name in self._state.workers_of(member) if name]
+        if not worker_names:
             return
         agent_of = self._book.agent_of
-        link = next((agent_of[worker] for worker in workers if worker in agent_of), None)
+        link = next((agent_of[name] for name in worker_names if name in agent_of), None)
         self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
         # If no connected agent runs the member's workers, and none has reported their end, the node
         # is probably dead.
-        is_agent_missing = link is None and not self._book.why_ended(workers)
+        is_agent_missing = link is None and not self._book.why_ended(worker_names)
         if is_agent_missing and self._expects_agent(member):
             self._report_node_lost(group)
 
     def _expects_agent(self, member: MemberId) -> bool:
-        """Return whether an agent would have reported the member's workers, if their node lived."""
-        if self._roster.of(member) is not None:
-            return True
-        # The member has not said Hello to this lighthouse. A living agent may have restarted its
-        # workers under new names, so a missing report proves nothing. The exception is a failover,
-        # whose likeliest cause is a dead node. Only a failover fills `agent_not_heard_from`.
-        return member in self._book.agent_not_heard_from
+        """Return whether an agent would have reported the member's workers, if their node lived.
+
+        That is assumed in two cases:
+
+        - The member has said Hello to this lighthouse, with the current names of its workers.
+        - The member's agent has been silent since a failover, whose likeliest cause is a dead node.
+
+        In any other case, a living agent may have restarted the workers under new names.
+        """
+        has_said_hello = self._roster.of(member) is not None
+        is_silent_since_failover = member in self._book.agent_not_heard_from
+        return has_said_hello or is_silent_since_failover
 
     def _report_node_lost(self, group: str) -> None:
         what = f"group {group} died (its node cannot be reached)"
@@ -119,11 +124,13 @@ class Incidents:
         connected = {
             peer.member.replica_id for peer in self._roster.peers() if peer.link is not None
         }
-        is_anybody_left = bool(connected - {failed.group for failed in self._pending_failures})
+        failed_groups = {failed.group for failed in self._pending_failures}
+        is_anybody_left = bool(connected - failed_groups)
         agent_links = tuple(self._book.workers_of.keys())
         for failed in self._pending_failures:
             about_others = self._aftermaths.pop(failed.group, _Aftermath()).how_others_went_on
-            if round_ is not None and connected - {failed.group}:
+            is_other_group_connected = bool(connected - {failed.group})
+            if round_ is not None and is_other_group_connected:
                 about_others = f"others wait: {round_.why_undecided}"
             elif not is_anybody_left:
                 about_others = NOBODY_LEFT if has_begun else ""

@@ -18,7 +18,7 @@ JOINER_WAIT_STEPS_MAX = 200
 
 @dataclasses.dataclass
 class Proposals:
-    """The proposals that are newer than the member's quorum (L3). False if there are none."""
+    """The proposals that are newer than the member's quorum (L3)."""
 
     _by_id: dict[QuorumId, Quorum] = dataclasses.field(default_factory=dict)
     # For how many steps the member has put off a proposal with joiners, because its script was in

@@ -36,8 +36,10 @@ class Closure:
         A node that has left after the closing is no latecomer. If it comes back to join, and is the
         only node here, somebody has started the job again.
         """
-        # A newly started node may connect, and send its hello, before it asks for its first round.
-        is_newly_started = hello.last is None and not hello.is_closed
+        has_been_in_a_round = hello.last is not None
+        knows_it_is_closed = hello.is_closed
+        is_newly_started = not has_been_in_a_round and not knows_it_is_closed
+        # A newly started node may send its hello before it asks to join, with `is_joining` False.
         is_about_to_join = hello.is_joining or is_newly_started
         saw_the_close = hello.node.node_id in self._gone_after_close
         return is_about_to_join and saw_the_close and len(self._roster.nodes) == 1
