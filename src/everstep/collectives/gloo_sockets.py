@@ -35,7 +35,7 @@ from everstep.errors import ConfigError
 # answer them with a reset, which can leave their send stuck.
 LINGER_S = 0.1
 # If Gloo has closed our end of a connection, the connection counts as lost after this time.
-# A peer that has its result may leave while our operation is still finishing, which is no failure.
+# The delay lets our operation finish if a peer got its result first and has merely left.
 OWN_END_CLOSED_GRACE_S = 0.1
 # If only the peer has closed its end, the connection counts as lost after this time. Usually
 # Gloo reads the remaining data and closes our end. If it has not done so by then, it never will.
@@ -53,7 +53,7 @@ class GlooSockets:
     """
 
     def __init__(self) -> None:
-        # Gloo's *device* is the object that owns the listener. Dropping it lets torch free it.
+        # Gloo's *device* owns the listener. gloo.py sets this to None to free the device.
         self.device: object = None
         self._listen_socket: OpenSocket | None = None
         self.listen_address: Address | None = None

@@ -20,11 +20,14 @@ def first_difference(
 ) -> tuple[list[Hashable], str]:
     """Exchange lists of texts that are known to differ among the members.
 
+    `own` is this member's list, and `names` has the members' names in the order of their ranks.
     Return each member's list as a row of digests, and a sentence about the first difference.
     """
-    length = int(group.allgather(torch.tensor([len(own)], device="cpu")).max())
+    longest = int(group.allgather(torch.tensor([len(own)], device="cpu")).max())
+    # The shift makes a digest fit into a signed 64-bit integer.
     digests = [xxhash.xxh3_64_intdigest(text.encode()) >> 1 for text in own]
-    rows = group.allgather(torch.tensor(digests + [0] * (length - len(own)), device="cpu")).tolist()
+    own_row = digests + [0] * (longest - len(own))
+    rows = group.allgather(torch.tensor(own_row, device="cpu")).tolist()
     # The digests show the first position at which the lists differ. Only the texts at that position
     # are exchanged, padded to one length.
     first = differing_columns(rows)[0]

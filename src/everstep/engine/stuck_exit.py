@@ -29,17 +29,21 @@ def end_stuck_script(reason: str) -> None:
     if fail_function(reason):
         # The script runs in a restartable function, which is ended and called again instead.
         return
-    # A script that is handling an exception may only be cleaning up, so it gets more time.
-    is_cleaning_up = handled_error() is not None
-    delay_s = CLEANUP_GRACE_S if is_cleaning_up else STUCK_EXIT_TIMEOUT_S
-    exit_timer = threading.Timer(delay_s, os._exit, (ExitCode.STUCK,))
-    exit_timer.daemon = True
-    exit_timer.start()
-    if is_cleaning_up:
+    if handled_error() is not None:
+        # The script is handling an exception, and may just be cleaning up.
+        _schedule_exit(CLEANUP_GRACE_S)
         return
+    # The timer ends the process even if one of the writes below blocks.
+    _schedule_exit(STUCK_EXIT_TIMEOUT_S)
     sys.stderr.write(f"everstep: this process ends, because {reason}; its threads are here:\n")
     sys.stderr.flush()
     faulthandler.dump_traceback(sys.__stderr__ or 2, all_threads=True)
     # This comes last, because it reads the script's source, perhaps from a file system that hangs.
     write_hang(reason)
     os._exit(ExitCode.STUCK)
+
+
+def _schedule_exit(delay_s: float) -> None:
+    exit_timer = threading.Timer(delay_s, os._exit, (ExitCode.STUCK,))
+    exit_timer.daemon = True
+    exit_timer.start()

@@ -50,8 +50,7 @@ class TakeOver:
         self._transfers = transfers
         # The fetched state that waits to be applied, and the text to log about it then.
         self._fetched: tuple[dict[str, object], str] | None = None
-        # True if the fetched state is not yet proven to be the job's. It then only lets this group
-        # follow the steps as a partial member (running_along.py).
+        # Whether the latest fetch was for entering as a partial member (running_along.py).
         self._runs_along = False
         self._retry_pause_s = RETRY_PAUSE_MIN_S
 
@@ -106,8 +105,7 @@ class TakeOver:
 
     def _fetch_whole(self, move: Recover) -> None:
         """Fetch the state from the donors, verify it, and keep it for `_load_fetched`."""
-        # first_weights.py may hold values for tensors that the script has not made yet. This fetch
-        # brings all values again, so free that memory.
+        # Free the values that an earlier fetch has kept. This fetch brings all values again.
         self._catch_up.first_weights.unplaced_tensors = {}
         presence = self._presence
         started_at = time.monotonic()
@@ -175,6 +173,7 @@ class TakeOver:
         started_at = time.monotonic()
         self._state.load(state)
         if self._runs_along:
+            # A partial member's state is not yet proven to be the job's.
             self._held.is_torn = True
         else:
             self._held.note_whole()

@@ -116,7 +116,7 @@ class Lighthouse:
             concurrent.futures.Future()
         )
 
-        async def serve() -> None:
+        async def until_stopped() -> None:
             stop = asyncio.Event()
             async with lighthouse:
                 ready.set_result((asyncio.get_running_loop(), stop))
@@ -124,7 +124,7 @@ class Lighthouse:
 
         def thread_main() -> None:
             try:
-                run_until_complete(serve)
+                run_until_complete(until_stopped)
             except BaseException as error:
                 # An error during the start goes to the thread that waits for it. A later one is a
                 # bug, and is printed.

@@ -9,8 +9,8 @@ import time
 
 from everstep.link.dial import LinkTarget
 
-# A warning is logged after this long without a link. The delay gives a lighthouse that starts
-# together with this process the time to begin listening.
+# A warning is logged once a lost link has been down for this long. retries.py waits as long before
+# it warns about the first link, since the lighthouse may be starting together with this process.
 WARN_AFTER_S = 2.0
 
 log = logging.getLogger("everstep.link")
@@ -36,7 +36,10 @@ class OutageLog:
         self._warn_of_loss_at = time.monotonic() + WARN_AFTER_S
 
     def no_link(self, target: LinkTarget, reason: str, *, is_warning: bool) -> None:
-        """Log why there is no link. Warn once if a lost link stays down for WARN_AFTER_S."""
+        """Log why there is no link. Warn once if a lost link stays down for WARN_AFTER_S.
+
+        The caller sets `is_warning` for a refusal by the lighthouse that people should see at once.
+        """
         if reason != self._why_no_link:
             level = logging.WARNING if is_warning else logging.DEBUG
             log.log(level, "not connected to the lighthouse at %s: %s", target.url, reason)

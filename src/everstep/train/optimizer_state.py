@@ -55,7 +55,10 @@ class TensorSettings:
         ]
 
     def put_back(self, groups: Sequence[dict[str, Any]], keys: Iterable[tuple[int, str]]) -> None:
-        """Copy the loaded values into these given tensors, and make the groups use them again."""
+        """After a load, copy the loaded values into the given tensors, and put those in `groups`.
+
+        `keys` is what `in_use` returned when the state was saved.
+        """
         for number, name in keys:
             given = self._given.get((number, name))
             loaded = groups[number][name]

@@ -32,7 +32,7 @@ class TorchWork(Protocol):
 
 # ---- a Gloo group for one quorum
 #
-# `ProcessGroupGloo` with its `_Options`, `_devices`, `_threads` and `_timeout`:
+# `ProcessGroupGloo` with its `_Options`, `_devices`, `_threads` and `_timeout`: the public
 # `init_process_group` makes one group per process and never replaces it. We need a new group for
 # each quorum, at any time, and on an address of our choice.
 #

@@ -36,8 +36,10 @@ class JobEndpoints:
         """Return whether the view's sender runs this job, and not another with its token and id.
 
         An endpoint in common proves it. But one endpoint may have two spellings, such as
-        "node0:29400" and "10.0.0.1:29400". So there is a second proof: one agent polls its own
-        endpoint, and reaches an agent that listens at its own endpoint.
+        "node0:29400" and "10.0.0.1:29400". So there is a second proof: agent A polls one of A's
+        endpoints and reaches agent B, and B listens at one of B's endpoints.
+
+        Without either proof, only a new node accepts the agent that answers at its endpoint.
         """
         if any(endpoint in self._endpoints for endpoint in view.endpoints):
             return True
@@ -51,10 +53,9 @@ class JobEndpoints:
         if view.is_at_endpoint:
             # The sender listens at its own endpoint, which completes the second proof.
             return True
+        # A new node may name any of the job's living nodes as its endpoint. Once a node has been in
+        # the job, the job knows its endpoints, so a sender that knows none runs another job.
         has_been_in_job = bool(self._config.remembered)
-        # If this node is new, it accepts the sender: a new node may name any of the job's living
-        # nodes as its endpoint. If this node has been in the job, the job knows our endpoints. The
-        # sender knows none of them, so it runs another job.
         return not has_been_in_job
 
     def add_stable_addresses(self, known: tuple[str, ...], new: tuple[str, ...]) -> tuple[str, ...]:

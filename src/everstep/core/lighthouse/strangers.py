@@ -22,8 +22,8 @@ state of the lighthouse's current quorum:
 
 States are compared by their *branch*, the sequence of quorums that led to them (core/branches.py).
 `a.continues(b)` means that state a is b, or descends from it. JobState's `served` is the branch
-that ends with the current quorum. Its `issued` is the branch of every quorum that the record has
-issued, proposals included.
+that ends with the current quorum. Its `issued` goes on to the newest quorum that the record has
+issued, which may be a proposal.
 
 A group is *missed* if the job waits for it, because it may hold state (JobState's `missed`).
 """
@@ -72,12 +72,10 @@ class Strangers:
         self._state = state
         self._roster = state.roster
         self._rivals = rivals
-        # The operator started a new history while absent groups might still have held state.
-        # That state stays given up until the job ends.
+        # This is set if the operator started a new history while absent groups might still have
+        # held state. That state stays given up until the job ends.
         self._given_up_unseen: _UnseenState | None = None
-        # The operator has told this very lighthouse process to start a new history. The order then
-        # covers every state, even of quorums that the record does not know. An order that was read
-        # from the journal may be old, so it covers only the quorums that the record has issued.
+        # Whether the operator has told this very lighthouse process to start a new history.
         self._was_told_to_give_up = False
         # The quorum for which `stop_missing_outdated` has last run.
         self._last_checked_quorum: QuorumId | None = None
@@ -114,9 +112,9 @@ class Strangers:
             state.stop_missing(name)
             return self._refuse_obsolete(hello)
         out = self._drop_record_if_outdated(hello, branch, now)
-        # A member passes, and keeps its place. An outsider passes only if a member has the same
-        # state, or a later step of it. admission.py then evicts the outsider, which joins again.
         if state.current is not None and (is_member or self._is_held_by_member(branch)):
+            # No state is at risk, so admission.py takes over. It lets a member keep its place, and
+            # evicts any other process, which then joins again.
             state.stop_missing(name)
             return None, out
         out += self._note_stranger(hello, branch, now)
@@ -165,15 +163,21 @@ class Strangers:
         state = self._state
         if any(obsolete.continues(branch) for obsolete in state.obsolete_branches):
             return True
-        # A state from a quorum that the record has never issued may be newer than all that the
-        # record knows. So only an order of the operator makes such a state obsolete.
-        is_known = state.has_issued(hello.lighthouse, branch.newest)
-        if state.is_state_given_up and (is_known or self._was_told_to_give_up):
+        if state.has_issued(hello.lighthouse, branch.newest):
+            return state.is_state_given_up or self._is_in_checkpoint(hello, branch)
+        return self._is_unknown_state_given_up(hello.report.member.replica_id)
+
+    def _is_unknown_state_given_up(self, group: str) -> bool:
+        """Return whether the operator has given up a state whose quorum the record never issued.
+
+        Such a state may be newer than all that the record knows, so only the operator can make it
+        obsolete.
+        """
+        # `is_state_given_up` alone is not enough: it may have been read from an old journal.
+        if self._state.is_state_given_up and self._was_told_to_give_up:
             return True
-        if not is_known:
-            unseen = self._given_up_unseen
-            return unseen is not None and unseen.has(hello.report.member.replica_id)
-        return self._is_in_checkpoint(hello, branch)
+        unseen = self._given_up_unseen
+        return unseen is not None and unseen.has(group)
 
     def _is_in_checkpoint(self, hello: Hello, branch: Branch) -> bool:
         """Return whether the job resumes from a checkpoint that has all of this process's steps."""
@@ -185,7 +189,7 @@ class Strangers:
             start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
         elif branch.history == state.history:
             # A state of the running history is never older than the checkpoint that it began from.
-            start_step = _NO_CHECKPOINT
+            return False
         else:
             start_step = state.start_step
         # If the steps are equal, the process may have made another one since its report. That is
@@ -204,7 +208,8 @@ class Strangers:
             return Refused(RefusalCode.JOB_ENDED, "the job ended while this group was away"), []
         detail = f"the job has gone on without the state of {member}; it recovers and joins again"
         out: list[Effect] = [of_member(EventKind.MEMBER_EVICTED, member, evidence=detail)]
-        return Refused(RefusalCode.EVICTED, detail, member, state.new_incarnation(out)), out
+        incarnation = state.new_incarnation(out)  # may append a Persist to `out`
+        return Refused(RefusalCode.EVICTED, detail, member, incarnation), out
 
     def _note_stranger(self, hello: Hello, branch: Branch, now: float) -> list[Effect]:
         """Remember a stranger, and wait for its peers too, since they may hold the same state."""

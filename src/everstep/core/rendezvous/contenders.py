@@ -20,8 +20,8 @@ class Contenders:
 
     def __init__(self, heartbeat_interval_s: float) -> None:
         self._heartbeat_interval_s = heartbeat_interval_s
-        # `answer` keeps a time here for each contender. The key is the contender's *nonce*, the
-        # random id of its process.
+        # For each contender, the time after which a message of the old process proves that it
+        # lives. The key is the contender's *nonce*, the random id of its process.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
 
     def answer(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:
@@ -29,8 +29,7 @@ class Contenders:
         node_id = hello.node.node_id
         nonce = hello.node.nonce
         if nonce not in self._proof_of_life_after:
-            # Only a message after this time proves that the old process lives. One that arrives
-            # sooner may have been sent just before it died.
+            # A message that arrives sooner may have been sent just before the old process died.
             self._proof_of_life_after[nonce] = now + self._heartbeat_interval_s
         if old.heard_at < self._proof_of_life_after[nonce]:
             why = f"node id {node_id} is connected from another process; checking that it lives"

@@ -92,7 +92,7 @@ class RendezvousMachine:
         """Each group of a job has its own machine, but all share `exclusions` and `vacancies`.
 
         `exclusions` lists the nodes that are barred from the job. `vacancies` says how many nodes
-        each group lacks.
+        each group lacks. A group that lacks any has a *vacancy*.
         """
         self._config = config
         self._vacancies = vacancies if vacancies is not None else Vacancies()
@@ -147,7 +147,7 @@ class RendezvousMachine:
         if self._may_change_rounds:
             out += self._rounds.form(now)
             out += self._redirect_idle_node(now)
-        if self._return_window.deadline is None and self._seats is not None:
+        if not self._awaits_returns and self._seats is not None:
             out += self._seats.assign(now)
         self._vacancies.set_in_use(self._config.group, not self.is_idle)
         return out + self._rounds.announce_waiting()
@@ -162,7 +162,7 @@ class RendezvousMachine:
         deadlines = [*node_deadlines, self._closure.reopen_at]
         if self._may_change_rounds:
             deadlines.append(self._rounds.next_forming_deadline())
-        if self._return_window.deadline is None and self._seats is not None:
+        if not self._awaits_returns and self._seats is not None:
             deadlines.append(self._seats.next_deadline())
         return min((at for at in deadlines if at is not None), default=None)
 
@@ -192,7 +192,12 @@ class RendezvousMachine:
     @property
     def _may_change_rounds(self) -> bool:
         """Whether the rendezvous is open, and waits for no nodes from before a restart."""
-        return self._return_window.deadline is None and self._closure.message is None
+        return not self._awaits_returns and self._closure.message is None
+
+    @property
+    def _awaits_returns(self) -> bool:
+        """Whether nodes from before a restart of the lighthouse are still awaited."""
+        return self._return_window.deadline is not None
 
     # ---- deadlines
 
@@ -268,15 +273,13 @@ class RendezvousMachine:
     def _on_leave(self, node: Node, reason: str, now: float) -> list[Effect]:
         out = self._remove(node, f"it left: {reason}" if reason else "it left", now)
         if self._exclusions.why_excluded(node.spec.machine_name):
-            # Usually a spare of another group fills a vacancy only after a wait, in case the
-            # group's own node comes (vacancies.py). An excluded node will not be back, so backdate
-            # the vacancy to skip that wait.
+            # An excluded node will not be back, so a node of another group may replace it at once.
+            # Such a node is sent only to a vacancy of a certain age, so backdate this vacancy.
             self._vacancies.set_lacking(
                 self._config.group, self._rounds.recount_lacking(), now=-math.inf
             )
         elif not self._roster.nodes:
-            # The last node has left on purpose, so nobody is to take its place. With a minimum of
-            # 0 nodes, the group has no vacancy.
+            # The last node has left on purpose, so the group asks for no replacement.
             self._rounds.min_nodes_wanted = 0
         return out
 
@@ -369,7 +372,7 @@ class RendezvousMachine:
                 node,
                 last_round,
                 claims_membership=hello.is_member,
-                awaits_returns=self._return_window.deadline is not None,
+                awaits_returns=self._awaits_returns,
             )
 
         if hello.is_joining and last_round is not None:
@@ -377,7 +380,7 @@ class RendezvousMachine:
         elif hello.is_joining:
             out += self._join(node, None)
 
-        if self._return_window.deadline is not None and self._restoration.are_all_back:
+        if self._awaits_returns and self._restoration.are_all_back:
             self._return_window.end_early(now)
         # This does nothing while the machine still waits for nodes from before a restart.
         return out + self._check_round("its nodes are back")
@@ -434,8 +437,8 @@ class RendezvousMachine:
         if node is None or node.link is None:
             return []
         if not self._rounds.recount_lacking():
-            # This group does not need the node. Create a vacancy in each group that nobody uses
-            # yet, so that `claim` can send the node to such a group too.
+            # This group does not need the node, so the node may also go to a group that has no
+            # nodes yet. `claim` considers only groups with a vacancy, so give each such group one.
             self._vacancies.open_unused(node.spec.groups_to_choose_from, node.spec.min_nodes, now)
         needed_in = self._vacancies.claim(group, node.spec.last_call_s, now)
         if needed_in is None:

@@ -31,11 +31,12 @@ class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
     workers: int
     policy: RestartPolicyName
     budget: BudgetPolicy
-    # Workers have this long from Stop.ASK to Stop.KILL.
+    # Workers have this long from SIGTERM to SIGKILL.
     shutdown_timeout_s: float = 30.0
     # If this is set, it replaces `shutdown_timeout_s` when the node is drained.
     drain_timeout_s: float | None = None
-    # If workers still live this long after Stop.KILL, their group ends without waiting for them.
+    # If workers still live this long after SIGKILL, their group ends without waiting for them.
     abandon_after_s: float = 30.0
-    # Once a group's workers are gone, it ends if the lighthouse has been unreachable for this long.
+    # A group whose workers are gone waits for the lighthouse's news of the group's other nodes.
+    # The group ends if the lighthouse has been unreachable for this long.
     lighthouse_timeout_s: float = 60.0
