@@ -71,6 +71,7 @@ LIGHTHOUSE_OPTIONS = (
         default="text",
         help="The format of the log on stderr. Default: text.",
     ),
+    # This option of earlier releases is still accepted. cli.py only says that it is outdated.
     option("--crash-loop-limit", dest="former_limit", kind=spelling.COUNT, help=argparse.SUPPRESS),
 )
 
@@ -105,7 +106,7 @@ def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
     """
     if bind is None:
         return {}
-    # These two values go to LighthouseSettings as typed. It rejects "", and reads "0" as 0.0.0.0.
+    # "" and "0" are passed on as typed. LighthouseSettings rejects "", and reads "0" as 0.0.0.0.
     if spelling.unquoted(bind) in ("", "0"):
         return {"bind": bind}
     address = addresses.ADDRESS.parse(bind, "--bind")

@@ -167,7 +167,6 @@ class RankPresence(Presence):
             if self._error is not None:
                 return
             self._error = GroupFailed(f"this replica group has failed: {detail}")
-            # `group` is the process group with the other replica groups.
             self.process_group.abort(EVERY_QUORUM)
             if self.siblings is not None:
                 self.siblings.abort()
@@ -236,8 +235,8 @@ class LeaderPresence(RankPresence):
 
     def begin_attempt(self) -> Beginning:
         with self.changed:
-            # If the group has left the job, the followers may know that already. They would then
-            # not begin the attempt.
+            # Followers begin no attempt once they hear that the group has left the job. So the
+            # leader must not begin one either.
             if self.leader.has_left:
                 raise GroupDrained
             self.run(lambda _: self.leader.begin_attempt())

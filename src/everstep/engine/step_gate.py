@@ -78,8 +78,8 @@ class StepGate:
     def note_zero_grad(self, place: tuple[CodeType, int]) -> bool:
         """Return whether a step may begin at this `zero_grad()`, which the line `place` has called.
 
-        It may only at the line of the script's first `zero_grad()`, and only if that call came
-        before the first step. That line is then at the top of the loop.
+        A step may begin only at the `zero_grad()` at the top of the loop. That is the line of the
+        script's first `zero_grad()`, provided that this call came before the first step.
 
         Any other `zero_grad()` may be in the middle of an iteration. Suppose that a script calls
         `step()`, then `zero_grad()`, and then updates an average of the weights. If the next step
@@ -108,8 +108,9 @@ class StepGate:
         if self._are_joiners_waiting and not self._was_left_out:
             # This group only sends the state, and the step cannot be put off any longer.
             return True
+        # This group must not take the state over in the middle of a pass. So it sits out at least
+        # this step.
         if not self.sits_out:
-            # This group must not take the state over in the middle of a pass. It sits the step out.
             self._steps_to_sit_out = 1
         return False
 

@@ -3,7 +3,7 @@
 Each vote compares a digest of the optimizers' settings, and one of a part of the weights. If they
 differ, the state machine asks for the move Compare, and the Stepper calls this on every member.
 The members first take over the settings of the oldest group. If the weights differ too,
-comparison.py finds out whose they are, and this file acts on its verdict.
+comparison.py finds out which members differ, and this file acts on its verdict.
 
 Partial members, which still copy the state (running_along.py), run this code too. But their own
 settings and weights are not compared.
@@ -42,15 +42,17 @@ class UnequalDigests:
         `weights_digest` computes this rank's digest of the weights. Raises StepInterrupted if a
         collective fails.
         """
-        group, whole = self._along.without_partial_members(quorum)
-        members = whole.member_ids
+        process_group, whole_quorum = self._along.without_partial_members(quorum)
+        members = whole_quorum.member_ids
         self._take_over_settings(quorum)
         # Perhaps only the settings differed. So compare again, this time only the weights.
-        if are_equal(*group.least("the weights", extremes(weights_digest()))):
+        own_extremes = extremes(weights_digest())
+        extremes_of_all = process_group.least("the weights", own_extremes)
+        if are_equal(*extremes_of_all):
             self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
             return
         names = [member.replica_id for member in members]
-        finding = self._comparison.investigate(group, self._presence.replica.step, names)
+        finding = self._comparison.investigate(process_group, self._presence.replica.step, names)
         if finding.text:
             self._presence.log.warning("%s", finding.text)
         has_no_majority = finding.verdict is Verdict.NO_MAJORITY
@@ -59,11 +61,12 @@ class UnequalDigests:
         difference = Difference.NONE
         if finding.verdict is Verdict.ROUNDING or (has_no_majority and levels_without_majority):
             # All members take over the weights of the first one.
-            self._comparison.level(group)
+            self._comparison.level(process_group)
         elif has_no_majority:
             difference = Difference.NO_MAJORITY
-        elif group.rank in finding.differing and not self._along.is_partial:
-            # A partial member is exempt, since its `group.rank` is borrowed from a whole member.
+        elif process_group.rank in finding.differing and not self._along.is_partial:
+            # A partial member is exempt. It has no rank of its own in this `process_group`, which
+            # gives it the rank of the last whole member.
             difference = Difference.HERE
         # If some groups differ from a majority, only those groups tell the lighthouse of it. The
         # majority passes no text, and so its machines send nothing.
@@ -72,14 +75,14 @@ class UnequalDigests:
         if difference is Difference.NO_MAJORITY:
             # All groups must end now. If one left before a slower member had the verdict, that
             # member would see an ordinary departure, and train on. So this collective is a barrier.
-            group.least("that all stop", [0])
+            process_group.least("that all stop", [0])
 
     def _take_over_settings(self, quorum: Quorum) -> None:
         """Take over the optimizers' settings of the group that has been in the job for longest."""
-        group, whole = self._along.without_partial_members(quorum)
-        members = whole.member_ids
+        process_group, whole_quorum = self._along.without_partial_members(quorum)
+        members = whole_quorum.member_ids
         oldest = min(range(len(members)), key=lambda rank: members[rank].incarnation)
-        overruled = self._comparison.level_settings(group, oldest)
+        overruled = self._comparison.level_settings(process_group, oldest)
         if overruled and self._overruled_by != members[oldest]:
             self._overruled_by = members[oldest]
             self._presence.log.warning(_OVERRULED, overruled, members[oldest].replica_id)

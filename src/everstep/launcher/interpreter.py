@@ -53,8 +53,8 @@ class Launch:
     # This is the whole environment. Nothing is added from the agent's own.
     environment: Mapping[str, str]
     cwd: str
-    # The worker gets duplicates of these descriptors, so the caller may close its own once `start`
-    # has returned. With None the worker writes to the agent's own stream.
+    # The worker gets duplicates of these descriptors, so the caller may close its own once the
+    # worker has started. With None the worker writes to the agent's own stream.
     stdout: int | None = None
     stderr: int | None = None
     # The worker is bound to these CPUs, if there are any.
@@ -226,7 +226,7 @@ def _spawn(
         pass_fds=[channel],
         start_new_session=True,
     )
-    # WatchedProcess will reap the process, to get its exit status. The subprocess module could do
-    # that first, so we make it believe that the process has ended already.
+    # The agent reaps the process itself, to get its exit status (death_watch.py). The subprocess
+    # module could reap it first, so we make that module believe that the process has ended already.
     process.returncode = 0
     return process.pid

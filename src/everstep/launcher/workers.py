@@ -192,7 +192,8 @@ class GroupWorkers:
         # at every restart. Have it shown only once, unless stderr goes to a log file.
         if settings.has_automatic_restarts and not files.log:
             environment["EVERSTEP_SHOW_ONCE"] = "1"
-        # If `steps_file` cannot be made, restarts are counted as if the worker had made no step.
+        # The worker writes to `steps_file` how far it has trained. If the file cannot be made, the
+        # agent treats the worker as if it had made no step.
         with contextlib.suppress(OSError):
             steps_file.touch()
         display_name = self._display_name(local_rank)

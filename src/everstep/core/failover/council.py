@@ -73,6 +73,7 @@ class Council:
         self._config = config
         # The simulator passes subclasses of Raft here.
         self._raft_type = raft_type
+        # A *volunteer* is willing to be a voter. An agent that is leaving is no volunteer.
         self._is_volunteer = config.volunteers
         self._started_at = now
         self._poll_at = now
@@ -218,8 +219,9 @@ class Council:
     def _on_view(self, letter: Letter, view: View, now: float) -> list[Post]:
         sender = letter.sender
         if sender.id == self.me.id:
-            # This agent has polled itself, under another of its addresses. Mark that address as
-            # tried. `note_empty` would count this node twice among the nodes without a council.
+            # This agent has polled itself, under another of its addresses. The search counts this
+            # node already, so the answer must not count again. `note_silent` only marks the address
+            # as tried.
             self.search.note_silent(view.asked_at)
             return []
         if view.is_answer:
@@ -330,6 +332,7 @@ class Council:
         return [self._poll(address, to) for address, to in id_by_address.items()]
 
     def _found_if_due(self, now: float) -> None:
+        # This is None for an agent that is not at an endpoint.
         after_s = self._config.founds_after_s
         if self.id or after_s is None or now < self._started_at + after_s:
             return

@@ -51,10 +51,11 @@ class Proposer:
     def propose(self, now: float) -> list[Effect]:
         """Propose a quorum with the joiners and without the leavers (rule G5).
 
-        Nothing happens if that quorum is proposed or current already. If all members want to leave
-        while joiners wait, the members stay until the joiners have taken over the state. If no
-        joiner is ready in time, or the job is stopped, the next quorum is empty: all members leave
-        at the same step, and the job ends.
+        Nothing happens if that quorum is proposed or current already. If all members want to leave,
+        they stay until a joiner has taken over the state.
+
+        The next quorum is empty if the job is stopped, or if all members want to leave and no
+        joiner is ready in time. Then all members leave at the same step, and the job ends.
         """
         state = self._state
         current = state.current
@@ -106,11 +107,11 @@ class Proposer:
         job_releases = releases.of_job(self._state)
         for member in self._joiners:
             peer = self._roster.of(member)
-            is_distrusted = (
-                member in self._state.suspects
-                or self._state.paths.pause_of(member.replica_id) is not None
-            )
-            if peer is None or peer.link is None or is_distrusted or current.is_member(member):
+            if peer is None or peer.link is None or current.is_member(member):
+                continue
+            # A group that was evicted for failing to reach a member must pause before it returns.
+            is_paused = self._state.paths.pause_of(member.replica_id) is not None
+            if is_paused or member in self._state.suspects:
                 continue
             if not self._runs_release(peer, job_releases):
                 continue

@@ -16,13 +16,13 @@ from everstep.core.member.moves import Ballot
 def group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
     """Return the group's ballot, made from the ballots of all its ranks."""
     ballots = [ballot for _, ballot in sorted(by_rank.items())]
-    weights = [ballot.weights for ballot in ballots]
-    is_compared = any(digest is not None for digest in weights)
+    weight_digests = [ballot.weights for ballot in ballots]
+    are_weights_compared = any(digest is not None for digest in weight_digests)
     return msgspec.structs.replace(
         ballots[LEADER_RANK],
         objection=_group_objection(ballots),
         samples=_digest([ballot.samples for ballot in ballots]),
-        weights=_group_weights(weights) if is_compared else None,
+        weights=_combined_digest(weight_digests) if are_weights_compared else None,
         # A partial member has copied the state only as far as its slowest rank has.
         standing=min(ballot.standing for ballot in ballots),
         # This tells whether a joiner wants to read the state of any rank.
@@ -46,7 +46,7 @@ def _digest(parts: list[bytes]) -> bytes:
     return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
 
 
-def _group_weights(weights: list[int | None]) -> int:
+def _combined_digest(weight_digests: list[int | None]) -> int:
     """Combine the ranks' 62-bit digests of their weights into one digest of 62 bits."""
-    digest_64_bits = int.from_bytes(_digest([repr(weights).encode()])[:8], "little")
+    digest_64_bits = int.from_bytes(_digest([repr(weight_digests).encode()])[:8], "little")
     return digest_64_bits >> 2
