@@ -31,17 +31,15 @@ def agree_to_give_up_optional(
 ) -> bool:
     """Return whether all members must turn optional reductions off. This is a collective.
 
-    `is_needed` says that this member's operation in the mismatch is not an optional reduction.
+    `is_needed` says that this member's operation in the mismatch is one that the step requires.
     `own_reductions` counts the reductions that this member's script has started itself in the step,
     such as by `manager.allreduce`.
 
-    The answer is yes if some member's operation is optional. Suppose that one group makes an extra
-    forward pass. It issues the optional broadcast of the buffers, while the others issue their
-    gradients.
+    In a quorum without partial members, the first condition below decides. With partial members,
+    all three must hold, so that the reductions are turned off only if that helps them to join.
 
-    If the quorum has partial members, optional reductions are turned off only if that helps
-    those members to join. Both of these must hold:
-
+    - Some member's operation is optional. For example, a group that makes an extra forward pass
+      issues the optional broadcast of the buffers, while the others issue their gradients.
     - Each partial member has been in a mismatch before. A first mismatch does not count, since
       it may come from a warm-up pass.
     - All scripts have made the same number of reductions of their own. Otherwise they differ in
@@ -66,10 +64,12 @@ def blame_odd_script(
 ) -> NoReturn:
     """Find out whose script is the odd one. `operation` names what this member has issued.
 
-    Raises ConfigError in the group with the odd script, and PeerLost in the others.
+    In a quorum with partial members, this raises StepInterrupted, and a partial member that differs
+    steps aside. In any other quorum, it raises ConfigError in the group with the odd script, and
+    PeerLost in the others.
     """
     if along.has_partial_members(quorum):
-        # This always raises StepInterrupted. A partial member that differs steps aside.
+        # This always raises.
         along.blame(operation)
     group = presence.process_group
     odd_ranks, what = comparison.find_odd_scripts(group, quorum.member_ids, operation)

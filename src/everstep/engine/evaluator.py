@@ -40,7 +40,8 @@ class Evaluator:
         self._listeners: tuple[MemberId, ...] = ()
         # The last committed step that this group took part in.
         self._last_step_taken_part_in: int | None = None
-        # How often this group has stepped aside because no other group joined its evaluation.
+        # How often this group, while running along, has given up waiting for the others to begin an
+        # evaluation. Each time doubles how long it waits in the next evaluation, up to a limit.
         self._times_stepped_aside = 0
 
     def step_committed(self, decision: StepResult) -> None:
@@ -64,7 +65,10 @@ class Evaluator:
         presence: Presence,
         runs_modules: bool,
     ) -> tuple[torch.Tensor, bool | None]:
-        """Return the sum of `measure(batch)` over all batches, and `Evaluation.is_first_survivor`.
+        """Return the sum of `measure(batch)` over all batches, and `is_first_survivor`.
+
+        `is_first_survivor` says whether all members before this one were lost during the call. It
+        is None if this group has evaluated alone, or has only received the result.
 
         `copies` connects the ranks of this group, if each holds the whole model. `known_step` is
         the job's last committed step, as far as this group knows. With `runs_modules`, all groups

@@ -30,9 +30,13 @@ class LastCheckpoint:
         self._recovery = recovery
 
     def write_before_leaving(self) -> None:
-        """Write the checkpoint while this group is still a member of the quorum."""
-        # Only a group with a single rank chooses again. The quorum may still change, so several
-        # ranks could choose different writers.
+        """Write the checkpoint early, while this group is still a member of the quorum.
+
+        Use this if groups that have returned after a failure wait for this group to leave. If this
+        group dies while it writes, they still hold the state.
+        """
+        # A group of several ranks keeps the writer that was chosen at the last step. The quorum may
+        # still change, so if its ranks chose again now, they could choose different writers.
         if self._presence.group_size == 1:
             self._choose_writer_again()
         with self._presence.timekeeper.section("checkpoint"):

@@ -25,7 +25,7 @@ class StepResult:
     participants: int
     why: str = ""
     loss: Any = None
-    # The remaining fields are for Everstep itself.
+    # Except for `ran_along`, the remaining fields are for Everstep itself.
     contributions: Contributions = dataclasses.field(
         default_factory=Contributions, repr=False, compare=False
     )
@@ -33,7 +33,7 @@ class StepResult:
     saves: bool = dataclasses.field(default=False, repr=False)
     # This group has lost its place in the quorum, and no longer holds the job's state.
     is_left_out: bool = dataclasses.field(default=False, repr=False)
-    # `ran_along` is public. It comes this late so that the older fields keep their positions.
+    # This public field stands here so that the older fields keep their positions.
     ran_along: bool = dataclasses.field(default=False, repr=False)
     # The vote has let joiners in, who wait for the beginning of the next step.
     lets_in: bool = dataclasses.field(default=False, repr=False, compare=False)

@@ -149,10 +149,9 @@ class Interrupter:
     def clear_end_reason(self) -> None:
         """Forget why the last call ended, so that the reason does not end the next one.
 
-        Call this on the thread that receives the restart server's messages (meeting.py), when a
-        `Begin` message announces the next call. An `End` message may follow at once, and that
-        thread then calls `interrupt`. If the main thread did the clearing, it could come too late
-        and erase the new reason.
+        A server tells all ranks when to begin a call and when to end it (meeting.py). Call this
+        when it says to begin, on the thread that receives its messages. An order to end may follow
+        at once, and if the main thread did the clearing, it could erase that new reason.
         """
         with self._changed:
             self._end_reason = ""
@@ -280,10 +279,11 @@ class Interrupter:
     def _is_cleaning_up(self, handled: BaseException | None) -> bool:
         """Return whether the function has reacted to being ended, and is cleaning up.
 
-        `handled` is the exception that the main thread is handling now. If there is one, the
-        function is in an `except` or `finally` block, which may run for `end_timeout_s`. But the
-        function may have been in such a block already when it was told to end, and may hang there.
-        So only an exception that came later counts.
+        It has reacted if it is in an `except` or `finally` block for an exception that came after
+        it was told to end. That block may run for `end_timeout_s`. A block for an earlier exception
+        does not count, because it may be the very place where the function hangs.
+
+        `handled` is the exception that the main thread is handling now, if any.
         """
         return handled is not None and handled is not self._handled_before_end
 
@@ -353,8 +353,8 @@ class Interrupter:
 
     def _position(self) -> Position:
         """Return where the main thread is now."""
-        # A reference to a frame keeps the function's local variables alive, and the clean-up must
-        # be able to free them. `_leave` takes the same lock, so it waits until this walk is done.
+        # The lock makes `_leave` wait while this thread holds the main thread's frames. Otherwise
+        # the frames could keep the function's local variables alive during the clean-up.
         with self._changed:
             calls = main_stack()
         return position_of(calls)

@@ -212,24 +212,36 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             # This group has resumed or joined after the last step, so nothing is left to train.
             self._trainer.control.should_training_stop = True
             return [], None
-        # The trainer steps after the last batch that we return, and also after every
-        # `accumulation`-th batch of the epoch. Suppose that `accumulation` is 4, and the epoch's
-        # last step has only the batches 9 and 10. If that step aborts, the epoch goes on. Given 4
-        # more batches, the trainer would step after 12 and again after 14. So return only 2.
-        count = accumulation - self._batches_in_epoch % accumulation
+        count = self._batches_until_step(accumulation)
         batches, token_count = original(self._loader.up_to_end(epoch), count, *args)
         self._batches_in_epoch += len(batches)
         if not batches:
             # The trainer believes that the epoch is endless, and would keep asking for batches.
             self._trainer.control.should_epoch_stop = True
         if token_count is not None and self._trainer.args.average_tokens_across_devices:
-            token_count = torch.as_tensor(token_count, dtype=torch.float32)
-            # If a group dies between this reduction and `backward()`, the engine would warn that
-            # `token_count` still includes that group. That matters for a sum, not for an average.
-            # The warning also advises a change to the script, and users cannot change this code.
-            engine_of(self.manager).advice.may_warn_of_counts = False
-            self.manager.allreduce(token_count).wait()
+            token_count = self._average_over_groups(token_count)
         return batches, token_count
+
+    def _batches_until_step(self, accumulation: int) -> int:
+        """Return how many batches to give the trainer, so that it steps only after the last one.
+
+        The trainer steps after the last batch that it is given. It also steps after every
+        `accumulation`-th batch of the epoch. The result is less than `accumulation` if a short step
+        has aborted. For example, with an `accumulation` of 4:
+
+        1. The epoch's last step has only the batches 9 and 10.
+        2. That step aborts, so the epoch goes on.
+        3. The trainer will step after batch 12, so the result is 2.
+        """
+        return accumulation - self._batches_in_epoch % accumulation
+
+    def _average_over_groups(self, token_count: Any) -> torch.Tensor:
+        count = torch.as_tensor(token_count, dtype=torch.float32)
+        # Turn off the engine's warning that a count includes a group that has died since. That
+        # distorts a sum, but not an average. Nor could users follow its advice to change this code.
+        engine_of(self.manager).advice.may_warn_of_counts = False
+        self.manager.allreduce(count).wait()
+        return count
 
     def evaluation_loop(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run the whole evaluation in every group, but return the first group's metrics in all.
@@ -348,12 +360,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         args = self._trainer.args
         if args.max_steps > 0:
             return int(args.max_steps)
-        samples_per_step: int = (
-            self._loader.batch_size
-            * args.gradient_accumulation_steps
-            * max(1, self.manager.num_participants())
-            * engine_of(self.manager).announced_ranks
-        )
+        samples_per_rank = self._loader.batch_size * args.gradient_accumulation_steps
+        group_count = max(1, self.manager.num_participants())
+        ranks_per_group = engine_of(self.manager).announced_ranks
+        samples_per_step: int = samples_per_rank * group_count * ranks_per_group
         samples_left = self._loader.samples_left(args.num_train_epochs)
         return self.manager.current_step() + math.ceil(samples_left / samples_per_step)
 

@@ -165,9 +165,9 @@ class DonorPool:
     def note_stopped(self, donor: Donor) -> None:
         """Note that the donor's thread has stopped. If it was the primary, appoint another.
 
-        A dropped primary must not be replaced any earlier. Its thread may still be in
-        `digest_here`, which copies the joiner's own bytes into chunks. With a new primary, another
-        thread could fetch such a chunk first, and the copy would overwrite what it fetched.
+        `drop` must not appoint the new primary, because the old primary's thread still runs then.
+        That thread may be in `digest_here`, copying the joiner's own bytes into a chunk. With a new
+        primary, another thread could fetch the same chunk, and the copy would overwrite it.
         """
         with self._changed:
             donor.has_stopped = True

@@ -140,6 +140,11 @@ class Leader(Replica):
 
     @property
     def has_everyone_left(self) -> bool:
+        """Whether the script has ended on every rank.
+
+        The inherited `has_left` is about the group's place in the job instead. It can be true while
+        the scripts still run, for example after a drain.
+        """
         return len(self._reports[Leave]) == self.group_size
 
     @property
@@ -153,13 +158,13 @@ class Leader(Replica):
 
     @property
     def _may_followers_leave(self) -> bool:
-        """Whether the followers are told that the group has left the job, which ends their scripts.
-
-        The lighthouse may release this group while the group's last vote is still on its way. That
-        vote may yet commit the step, so the followers must stay until it has ended.
-        """
+        """Whether the followers are told that the group has left, which ends their scripts."""
         has_own_script_ended = LEADER_RANK in self._reports[Leave]
-        return has_own_script_ended or (self.has_left and not self._is_vote_on_its_way)
+        if has_own_script_ended:
+            return True
+        # The lighthouse may release this group while the group's last vote is still on its way.
+        # That vote may yet commit the step, so the followers must stay until it has ended.
+        return self.has_left and not self._is_vote_on_its_way
 
     @property
     def _is_vote_on_its_way(self) -> bool:
@@ -317,7 +322,8 @@ class Leader(Replica):
                 worst = _worst_difference(reports)
                 could_commit_step = worst.difference is Difference.NONE
                 if self.has_left and could_commit_step:
-                    # The scripts have left the step, so it must not commit.
+                    # The group has left the job, and its scripts no longer wait for this step.
+                    # So the step must not commit.
                     return []
                 return super().receive(worst, now)
             case Leave():
@@ -355,15 +361,18 @@ class Leader(Replica):
         self._forget_what_is_over()
         out: list[Effect] = []
         for effect in effects:
+            if isinstance(effect, Send) and not self._vouching.may_send(effect, now):
+                continue
             if isinstance(effect, Sever):
-                if self._severed is None or effect.up_to > self._severed:
-                    self._severed = effect.up_to
-                out.append(effect)
-            elif not isinstance(effect, Send) or self._vouching.may_send(effect, now):
-                out.append(effect)
+                self._note_severed(effect.up_to)
+            out.append(effect)
         out += self._send_what_was_held_back(now)
         out += self._tell_view_if_changed()
         return out
+
+    def _note_severed(self, quorum_id: QuorumId) -> None:
+        if self._severed is None or quorum_id > self._severed:
+            self._severed = quorum_id
 
     def _send_what_was_held_back(self, now: float) -> list[Effect]:
         """Send a Ready or Hello that is allowed now. It is built again, from the current state."""

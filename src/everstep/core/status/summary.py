@@ -149,6 +149,7 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str
     if job["waits"]:
         return "waiting", job["waits"]
     if job["choice"]:
+        # The groups train on until the operator has chosen a state.
         return "training", job["choice"]
     if training:
         if stall := stall_of_members(job):
