@@ -129,8 +129,8 @@ class restartable:  # noqa: N801  # used like a function
     - `max_restarts`: how many attempts may follow the first. None means any number.
     - `min_ranks`: an attempt waits until at least this many ranks are there.
     - `hang_timeout_s`: how long the function may go without a heartbeat (`everstep.heartbeat()`).
-      If the function never sends one, this is how long it may be blocked in one call, such as a
-      collective or a `sleep`. None means no limit.
+      If the function never sends one, this is how long it may be blocked in one operation, such as
+      a collective or a `sleep`. None means no limit.
     - `end_timeout_s`: how long an interrupted function may take to end. The clean-up after it, with
       `finalize` and `health_check`, gets as long again. If either takes longer, the process exits.
     - `join_timeout_s`: how long ranks wait for each other.
@@ -178,12 +178,11 @@ class restartable:  # noqa: N801  # used like a function
         @functools.wraps(function)
         def call(*args: object, **kwargs: object) -> _Result:
             def call_once(attempt: Attempt) -> _Result:
-                # Pass `attempt` by keyword, unless the script's positional arguments reach its
-                # place. For `def f(a, attempt, b)`, the call `f(1, 2)` becomes `f(1, attempt, 2)`.
                 if position is None:
                     return function(*args, **kwargs)
                 if len(args) < position:
                     return function(*args, **kwargs, attempt=attempt)
+                # For `def f(a, attempt, b)`, the script's `f(1, 2)` becomes `f(1, attempt, 2)`.
                 return function(*args[:position], attempt, *args[position:], **kwargs)
 
             return cast(_Result, _Run(self, call_once).run())
@@ -206,8 +205,9 @@ class _Run:
         self._inbox: queue.SimpleQueue[ToRank] = queue.SimpleQueue()
         self._meeting: Meeting | None = None
 
-        # This keeps the launcher's store alive until this rank turns to the attempts' own store.
-        # Slower ranks may still have to read the server's port from the launcher's store.
+        # The ranks read the server's port from the TCPStore at MASTER_ADDR and MASTER_PORT, which
+        # this rank may host. This reference keeps that store alive for slower ranks. It is dropped
+        # in `_find_store`, when an attempt has begun.
         self._launchers_store: object = None
         self._store = AttemptStore()
 
@@ -274,14 +274,14 @@ class _Run:
             # interrupter has reported the cause through `on_failure`.
             return False, None
         except BaseException as error:
-            # This is the boundary to the script's code. `sys.exit(0)` counts as a return, and is
-            # raised again when all ranks have finished.
+            # The script's code may raise anything.
             if is_failure(error):
                 self._send(Failed(describe_failure(error)))
                 if not _is_worth_a_restart(error):
                     raise
                 self._error = error
                 return False, None
+            # `sys.exit(0)` counts as a return, and is raised again when all ranks have finished.
             clean_exit = error
         self._send(Finished())
         has_failed_elsewhere = isinstance(self._receive(Over, End), End)
@@ -440,7 +440,7 @@ class _Run:
         try:
             self._options.abort(self._attempt)
         except Exception:
-            # This is the boundary to the script's hook. The function is ended all the same.
+            # The script's hook may raise anything. The function is ended all the same.
             _log.exception("the abort hook has failed")
 
 

@@ -3,7 +3,7 @@
 torchtitan's trainer believes that it trains alone, on the ranks of its group. This module adds what
 several groups need: it averages the gradients, picks the group's part of the data, repeats aborted
 steps, and registers the state that a joining group takes over. Only the *first* group writes
-checkpoints and logs. That is the lowest-ranked of the groups that made the last step.
+checkpoints and logs. That is the lowest-ranked of the groups that made the most recent step.
 
 The trainer and the Manager each count steps. Normally their counts are equal. With DiLoCo, the
 Manager counts only the averages. If there is one after every 5 steps, the trainer's step 20 is the
@@ -295,6 +295,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
         return None if step < 0 else step // self._steps_per_commit
 
     def load(self, step: int, own: Mapping[str, object]) -> None:  # noqa: ARG002
+        """Load the checkpoint in place. `step` is not needed: it is what `newest` returns."""
         self._original_load(self._step_to_resume_from())
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:  # noqa: ARG002
@@ -304,7 +305,8 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
     def _write_if_first(self, curr_step: int, last_step: bool = False) -> bool:
         """Let the first group write a checkpoint if one is due. Return whether this group wrote."""
         if not self._manager.is_running:
-            # torchtitan is writing a seed checkpoint. Such a run joins no job, so it always writes.
+            # This run only saves the initial weights, which torchtitan calls a seed checkpoint. It
+            # joins no job, so there is no first group.
             return self._write_if_due(curr_step, last_step)
         if not self.is_first:
             return False

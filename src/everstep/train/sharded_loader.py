@@ -48,15 +48,15 @@ class ShardedLoader(Generic[Shard]):
 
     `batches_per_step` fixes the number of batches in a step, however many groups there are. With
     it, iterate over `steps()`. Joiners and checkpoints get the position in the data under `name`,
-    as for a DistributedSampler. Use the loader on the training thread only.
+    as for a DistributedSampler. Use a ShardedLoader on the training thread only.
 
     The ranks of one group read the same shard, and take its batches in turn. If a shard ends with
     fewer batches than there are ranks, those are repeated so that every rank gets one. Tensor
     parallel ranks all take the same batches.
     """
 
-    # A loader's state is taken every STATE_EVERY batches, and shared every STATE_EVERY steps. A
-    # group that takes a shard over rereads at most the batches of these two intervals.
+    # The state of a shard's loader is taken every STATE_EVERY batches, and shared every STATE_EVERY
+    # steps. A group that takes a shard over rereads at most the batches of these two intervals.
     STATE_EVERY = 100
 
     def __init__(
@@ -99,8 +99,8 @@ class ShardedLoader(Generic[Shard]):
         # How many shards of the path have ended. It is also the index of the one that is read now.
         self._ended_shards = 0
         # How many batches this step has drawn from the path's first shard, and from its second.
-        # Between steps it keeps its last value, which `contribution` reads. The initial 1 makes
-        # this group's gradients count if the script makes a step before it draws any batch.
+        # A step that draws nothing keeps the previous counts, and its gradients count unless both
+        # are 0. The initial 1 thus lets a step count that comes before the script's first draw.
         self._drawn = [1, 0]
         # `_drawn` as it was when gradients were last reduced. A commit covers only these batches.
         self._reduced = [0, 0]
@@ -171,8 +171,9 @@ class ShardedLoader(Generic[Shard]):
         while True:
             if self._path is None:
                 if not self._engine.samples.have_drawn:
-                    # No other sampler or loader has drawn either. A step may still be open, if the
-                    # script has reduced a tensor of its own, such as a loss for its log. Abort it.
+                    # No sampler or loader has drawn a batch since the last step. If the script has
+                    # reduced a tensor since then, such as a loss for its log, that has opened a
+                    # step. Abort that step, so that the next batch begins a new one.
                     self._engine.skip_open_step()
                 if self._engine.ends_loop(self._queue.has_ended):
                     return
@@ -292,9 +293,10 @@ class ShardedLoader(Generic[Shard]):
         """
         self._unreduced_batches = 0
         if self._path is None:
-            # Nothing was drawn for this step. That is usual for a second optimizer, since the first
-            # one's step has committed the batch. The gradients count if that batch has counted.
-            return Contribution(weight=min(sum(self._drawn), 1))
+            # Nothing was drawn for this step. That is usual when two optimizers train on one batch:
+            # the first optimizer's step commits the batch, and the second's step draws none.
+            has_previous_batch_counted = any(self._drawn)
+            return Contribution(weight=1 if has_previous_batch_counted else 0)
         self._reduced = [*self._drawn]
         draws = sum(self._drawn)
         ended = self._ended_shards
@@ -338,7 +340,8 @@ class ShardedLoader(Generic[Shard]):
         return None
 
     def step_decided(self, decision: StepResult) -> None:
-        # An aborted step has no contributions, so nothing is committed below.
+        # An aborted step has no contributions, so nothing is committed below. In a committed step,
+        # `slots` is 0 for a member that has not drawn from this loader.
         drawing = {
             str(member): contribution
             for member, contribution in decision.contributions.items()

@@ -13,7 +13,7 @@ The rules R1 to R4, in clocks.py, say which clocks run. This file adds three:
 
 R5  Suppose rank 0 waits, and rank 1 of the node has not arrived at that wait. Then rank 1 *blocks*
     rank 0, and rank 0 does not count as hung. Rank 1 is judged by its own limits or, if it has
-    none, by the limit of rank 0. When rank 1 is found to hang, the timeouts of rank 0 restart.
+    none, by the limit of rank 0. When rank 1 is found to hang, the clocks of rank 0 restart.
 R6  If the monitor itself was stopped or late, all deadlines are extended by that delay.
 R7  A rank is found to hang only once. After `forget` and `watch` it is judged again.
 """
@@ -50,11 +50,12 @@ class _Rank(msgspec.Struct):
     number: int
     spawned_at: float
     view: View = View()
-    # When the process was first seen in its present /proc state. In state D, CPU use resets this.
+    # When the process was first seen in its present /proc state, such as stopped or
+    # uninterruptible. If an uninterruptible process uses CPU time, this is reset.
     state_since: float = 0.0
     # When the next poll is due.
     poll_at: float = 0.0
-    # When the rank's timeouts were last restarted, because it had waited for a rank that hung.
+    # When the rank's clocks were last restarted, because it had waited for a rank that hung.
     timeouts_restarted_at: float = -math.inf
     is_suspect: bool = False
     is_hung: bool = False
@@ -93,7 +94,7 @@ class HangJudge:
         self._poll_soon(now)
 
     def excuse(self, ranks: Iterable[int], now: float) -> None:
-        """Restart the timeouts of these ranks, since they waited for a rank that is being ended."""
+        """Restart the clocks of these ranks, since they waited for a rank that is being ended."""
         for rank in ranks:
             if rank in self._ranks:
                 self._ranks[rank].timeouts_restarted_at = now
@@ -144,7 +145,7 @@ class HangJudge:
         return [rank for rank in self._ranks.values() if not rank.is_hung]
 
     def _take_view(self, rank: _Rank, view: View, now: float) -> None:
-        # A process in state D that still uses CPU time is making progress (R4).
+        # An uninterruptible process that still uses CPU time is making progress (R4).
         works_in_kernel = view.state == STATE_UNINTERRUPTIBLE and view.cpu_s != rank.view.cpu_s
         if view.state != rank.view.state or works_in_kernel:
             rank.state_since = now
@@ -201,7 +202,7 @@ class HangJudge:
         rank.poll_at = poll_at
 
     def _poll_interval(self, rank: _Rank) -> float:
-        """Return a polling interval short enough to catch a timeout that starts running now.
+        """Return a polling interval short enough to catch a clock that starts running now.
 
         Suppose the shortest limit is 10 s, and `soft_share` is 0.5. An activity that begins after
         this poll reaches its soft deadline in 5 s at the earliest, so the next poll can wait that
@@ -273,7 +274,7 @@ class HangJudge:
     def _is_judged_by_own_limits(self, rank: _Rank) -> bool:
         """Return whether the rank is to be judged by its own limits (R5).
 
-        That is so if one of its timeouts is running. It is also so in a section whose limit was set
+        That is so if one of its clocks is running. It is also so in a section whose limit was set
         to None on purpose: the rank may take any time there, even while others wait for it.
         """
         if self._clocks(rank):
@@ -284,7 +285,7 @@ class HangJudge:
     def _declare_hung(
         self, rank: _Rank, clock: Clock, now: float, judged_by_limit_of: int | None = None
     ) -> Hung:
-        """Mark the rank as hung, and restart the timeouts of the ranks that waited for it."""
+        """Mark the rank as hung, and restart the clocks of the ranks that waited for it."""
         rank.is_hung = True
         waiting: list[tuple[int, str]] = []
         for other in self._ranks.values():
@@ -306,9 +307,10 @@ def _is_blocked_by(waiter: _Rank, blocker: _Rank, expired_limit_s: float) -> boo
     since = waiter.view.waits_since
     if since is None or blocker.view.waits_since is not None:
         return False
-    # The blocker does not wait now. Either it has not arrived yet, or it has passed this wait. It
-    # has passed if it finished a wait after the waiter began to wait. But ranks do not leave a wait
-    # at exactly the same time: the waiter may be in this wait before the blocker has left the
-    # previous one. So a wait that ended up to `slack_s` after `since` counts as the previous one.
+    # The blocker does not wait now. It has passed this wait if it left a wait more than `slack_s`
+    # after the waiter began to wait. The slack is needed because ranks do not leave a wait at the
+    # same instant: the waiter may enter this wait while the blocker is still in the previous one.
     slack_s = expired_limit_s / 2
-    return blocker.view.wait_ended_at is None or blocker.view.wait_ended_at <= since + slack_s
+    left_wait_at = blocker.view.wait_ended_at
+    has_passed = left_wait_at is not None and left_wait_at > since + slack_s
+    return not has_passed

@@ -25,7 +25,7 @@ class WorkerBook:
         # The workers that have ended, each with the cause. This includes workers that no Hello has
         # named, because their Hello may still be on the way.
         self._ended: dict[str, str] = BoundedDict(KEPT_MAX)
-        # For each worker that must be killed, the history that went on without it.
+        # For each worker that must be killed, the id of the history in which it was left out.
         self._to_kill: dict[str, str] = BoundedDict(KEPT_MAX)
         # After a failover: the members with a worker that no agent has reported yet (successor.py).
         self.agent_not_heard_from: set[MemberId] = set()
@@ -77,7 +77,7 @@ class WorkerBook:
     def pardon(self, workers: Iterable[str]) -> None:
         """Cancel the order to kill these workers, because they have said Hello.
 
-        An evicted member learns of its eviction from the answer, and starts over by itself.
+        The reply to that Hello tells them if they were evicted. They then start over by themselves.
         """
         for worker in workers:
             self._to_kill.pop(worker, None)

@@ -25,7 +25,8 @@ class ReplicaConfig:
     # The script's file name, and the releases of Everstep that the group's ranks run.
     script: str = ""
     releases: tuple[str, ...] = ()
-    # If an operator drains the job's last group, it waits this long for another to take its state.
+    # The Manager's `drain_grace_s`. When the job's last group is asked to leave, the lighthouse
+    # derives from this how long the group waits for a joiner to take over the state.
     drain_grace_s: float = 0.0
     # A collective that takes longer than this counts as failed, even if no failure was reported.
     collective_timeout_s: float = 300.0

@@ -36,9 +36,10 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
     """
 
     start_step: int | None = None
-    # The process can run along, and let others do so. Only the first ReadyToJoin sets this.
+    # The process can run along, and let others do so. This is ignored in a correction.
     runs_along: bool = False
-    # The address at which a follower serves its state to joiners while it trains.
+    # The address at which this rank serves its state to joiners while it trains. It is read only
+    # from followers, since the leader's address is in ReplicaConfig.
     recovery: str = ""
 
 
@@ -98,8 +99,10 @@ class Applied(msgspec.Struct, frozen=True):
 class VoteEnded(msgspec.Struct, frozen=True):
     """The vote has ended. `is_ok` says whether all members voted ok.
 
-    `lowest` and `highest` are the oldest and the newest quorum that any member voted for as the
-    next one. `are_equal` says whether all had equal digests of weights and optimizer settings.
+    Each member's vote names the quorum that it wants for the next step. `lowest` and `highest` are
+    the lowest and the highest of those ids.
+
+    `are_equal` says whether all members had equal digests of weights and optimizer settings.
     """
 
     quorum_id: QuorumId
@@ -107,7 +110,8 @@ class VoteEnded(msgspec.Struct, frozen=True):
     lowest: QuorumId
     highest: QuorumId
     are_equal: bool = True
-    # The standing that each member has sent, by quorum rank, if the quorum has partial members.
+    # How far each member is in taking over the state, by quorum rank. This is empty unless the
+    # quorum has partial members.
     standings: tuple[Standing, ...] = ()
 
 

@@ -5,11 +5,11 @@ A round is one agreement of nodes on their ranks and on their store. It goes thr
     FORMING    Nodes arrive, and barrier.py decides when there are enough.
     HOSTING    The nodes and their ranks are fixed, and rank 0 opens the store. If one of the nodes
                dies now, the round is FORMING again.
-    COMPLETE   Every node was sent its rank and the store's address. The round is dissolved if one
-               of its nodes dies, leaves or asks for the next round.
+    COMPLETE   Every node was sent its rank and the store's address. The round is dissolved when one
+               of its nodes asks for the next round, or when too few nodes remain. It needs
+               `min_healthy` healthy nodes or, if that setting is 0, all of its nodes.
 
-At most one round is HOSTING or COMPLETE. With `min_healthy`, a complete round survives the loss of
-a node while that many nodes are healthy.
+At most one round is HOSTING or COMPLETE.
 
 This file holds the round and answers questions about it. rounds.py decides when it changes its
 stage, and restoration.py brings it back after a restart of the lighthouse.
@@ -53,8 +53,9 @@ class CurrentRound:
         self.host_deadline: float | None = None
         self._store_address = ""
         self._workers_by_rank: dict[int, WorkerRanks | None] = {}
+        # How often the workers were restarted after failures: the highest count of any node.
         self._restarts = 0
-        # The count in the last NodesWaiting that was sent to the round's nodes.
+        # How many nodes wait for the next round, as last told to this round's nodes (NodesWaiting).
         self.announced_waiting = 0
         # The ranks whose nodes have come back to the round that was restored last.
         self.restored_ranks: set[int] = set()
@@ -75,11 +76,11 @@ class CurrentRound:
         self._store_address = store_address
         self.host_deadline = None
         in_rank_order = [self._roster.nodes[node_id] for node_id in self.ranks]
-        shares = worker_ranks([chosen.spec for chosen in in_rank_order])
-        self._workers_by_rank = dict(enumerate(shares))
-        self._restarts = max(chosen.restarts for chosen in in_rank_order)
-        for chosen in in_rank_order:
-            chosen.health = NodeHealth.HEALTHY
+        workers_of_each_node = worker_ranks([node.spec for node in in_rank_order])
+        self._workers_by_rank = dict(enumerate(workers_of_each_node))
+        self._restarts = max(node.restarts for node in in_rank_order)
+        for node in in_rank_order:
+            node.health = NodeHealth.HEALTHY
         self.announced_waiting = 0
 
     def end(self) -> None:
@@ -104,7 +105,7 @@ class CurrentRound:
         self.restored_ranks.clear()
 
     def has_place_for(self, last: RoundInfo) -> bool:
-        """Return whether the node's round is the current one, and its rank is still free."""
+        """Return whether a node that reports `last` was in this round, and its rank is free."""
         is_current = self.stage is Stage.COMPLETE and self.id == last.round
         is_free = 0 <= last.rank < self.size and last.rank not in self.restored_ranks
         return is_current and self.size == last.size and is_free
@@ -157,7 +158,7 @@ class CurrentRound:
 
     @property
     def shared_spec(self) -> NodeSpec:
-        """The first node's settings. The roster checks those on which all must agree."""
+        """The first node's settings. All nodes agree on some of them, such as `min_nodes`."""
         return next(iter(self._roster.nodes.values())).spec
 
     # ---- what nodes and people are told

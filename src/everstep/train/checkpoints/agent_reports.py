@@ -19,7 +19,7 @@ SECTION = "everstep:checkpoint"
 @contextlib.contextmanager
 def not_a_hang() -> Iterator[None]:
     """Tell the rank monitor that the block has its own timeout, and must not count as a hang."""
-    # The rank monitor is the part of the agent that detects hangs, and `here` reports this
+    # The rank monitor is the part of the agent that detects hangs. The object `here` reports this
     # process's progress to it. Normally the monitor learns a time limit for each *section* of the
     # code. A save has a timeout of its own, so no learned limit must apply to it.
     here.describe(SECTION, has_own_timeout=True)
@@ -36,8 +36,8 @@ def report_last_save(last_step: int, save: BackgroundSave | None) -> str | None:
     """Tell the agent whether the job's last step is saved. Return why it is not, or None.
 
     `save` is this process's latest save, and None if it has needed none. After a failure
-    `everstep run` exits with 1. Without an agent, the failure is printed once more when the process
-    exits. Nothing is raised, since the script may still save its model after the manager ends.
+    `everstep run` exits with 1. Without an agent, the failure is printed when the process exits.
+    Nothing is raised, since the script may still save its model after the manager ends.
     """
     if save is not None:
         if save.failure:
