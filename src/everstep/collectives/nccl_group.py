@@ -135,7 +135,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         # An operation that has not ended by this time never will. `cut` sets it.
         self.abort_deadline = math.inf
         self._gpu = gpu
-        # The build sets `_nccl` early, so that `cut` can abort it while it connects. It sets
+        # `_build` sets `_nccl` early, so that `cut` can abort it while it connects. It sets
         # `_is_connected` only when a first reduction has succeeded. `Alone` stands in for NCCL in a
         # group of one member.
         self._nccl: TorchNccl | Alone | None = None
@@ -270,6 +270,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         """
         me = self.membership
         gpu = self._gpu
+        # A single member needs no NCCL. `even_alone` asks for it anyway, to try NCCL on one GPU.
         if me.size == 1 and not gpu.even_alone:
             self._nccl = Alone()
             self._is_connected = True

@@ -176,10 +176,10 @@ def page(args: Namespace) -> None:
     from everstep.link.operate import lighthouse_status
 
     target = target_of(args)
-    if addresses.as_page(target.url) is not None:
-        # The given address ends in /jobs/NAME, so the user may have passed a job's web page instead
-        # of the lighthouse. But a proxy may also serve a lighthouse at such a path. So we request
-        # the status. For a web page, the request raises an error that explains the mistake.
+    looks_like_web_page = addresses.as_page(target.url) is not None
+    if looks_like_web_page:
+        # This request raises a helpful error if the user has given a job's web page by mistake.
+        # The address alone does not tell: a proxy may serve a lighthouse at /jobs/NAME too.
         lighthouse_status(target)
     token = target.credentials.token
     key = ""

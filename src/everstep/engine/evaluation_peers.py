@@ -24,6 +24,8 @@ from everstep.errors import StepInterrupted
 POLL_INTERVAL_S = 0.05
 # The timeout of a request to a store.
 STORE_TIMEOUT_S = 10.0
+# A deadline that has always passed.
+_PAST_DEADLINE = 0.0
 # All keys of evaluations begin with this.
 _KEY_PREFIX = "evaluation "
 
@@ -34,12 +36,12 @@ class EvaluationPeers:
     def __init__(
         self,
         presence: Presence,
-        members: tuple[MemberId, ...],
+        with_share: tuple[MemberId, ...],
         listeners: tuple[MemberId, ...],
         name: str,
         settle: Callable[[], None],
     ) -> None:
-        """`members` are only those with a share, whereas `self.members` includes the listeners.
+        """The members of the evaluation are those `with_share`, followed by the `listeners`.
 
         `name` must be unique to this evaluation, and the same on all who take part in it.
         `settle` makes this member enter the new quorum after a failure.
@@ -51,18 +53,21 @@ class EvaluationPeers:
             me = presence.replica.member
             # The quorum at the beginning of the evaluation. It has the addresses of the stores.
             self.quorum = presence.replica.quorum
-        if me not in (*members, *listeners):
+        if me not in (*with_share, *listeners):
             # The others do not expect this group, as it has missed the last step. It works alone.
-            members = (me,)
+            with_share = (me,)
             listeners = ()
         # A member's number is its index in this tuple.
-        self.members = (*members, *listeners)
-        self.share_count = len(members)
+        self.members = (*with_share, *listeners)
+        self.share_count = len(with_share)
         self.own_number = self.members.index(me)
 
     @property
     def is_listener(self) -> bool:
-        return self.own_number >= self.share_count
+        return not self._has_share(self.own_number)
+
+    def _has_share(self, number: int) -> bool:
+        return number < self.share_count
 
     def use_new_keys(self) -> None:
         """Use new keys in the stores from now on, so that earlier exchanges can be repeated."""
@@ -83,22 +88,23 @@ class EvaluationPeers:
         with contextlib.ExitStack() as stack:
             all_gathers = {}
             for number in peers:
-                # At least one of the two must have a share: two listeners exchange nothing.
-                has_share = min(number, self.own_number) < self.share_count
-                if number != self.own_number and has_share and not self.is_gone(number):
-                    first, second = sorted((number, self.own_number))
-                    # The key includes the rank, since each rank of a group has its own exchange.
-                    name = f"{subject} {self._presence.rank_prefix} {first} {second}"
-                    own_place = 0 if self.own_number == first else 1
-                    all_gathers[number] = self._start_all_gather(
-                        stack, first, name, own_place, size=2, value=value
-                    )
+                are_both_listeners = self.is_listener and not self._has_share(number)
+                if number == self.own_number or are_both_listeners or self.is_gone(number):
+                    continue
+                first, second = sorted((number, self.own_number))
+                # The key includes the rank, since each rank of a group has its own exchange.
+                name = f"{subject} {self._presence.rank_prefix} {first} {second}"
+                own_place = 0 if self.own_number == first else 1
+                all_gathers[number] = self._start_all_gather(
+                    stack, host=first, name=name, place=own_place, size=2, value=value
+                )
             self._presence.timekeeper.mark(Activity.WAITING)
             stack.callback(self._presence.timekeeper.mark, Activity.COMPUTING)
             deadline = time.monotonic() + timeout_s
             for number, finish in all_gathers.items():
                 # Do not wait for a listener: it had time to arrive while this member evaluated.
-                if values := finish(number, deadline if number < self.share_count else 0.0):
+                their_deadline = deadline if self._has_share(number) else _PAST_DEADLINE
+                if values := finish(number, their_deadline):
                     their_place = 0 if number < self.own_number else 1
                     found[number] = values[their_place]
         return found
@@ -114,7 +120,7 @@ class EvaluationPeers:
                 size=self._presence.group_size,
                 value=value,
             )
-            # Wait for our own group, with no deadline: a rank that dies ends its whole group.
+            # The wait needs no deadline, since a rank that dies ends its whole group.
             return finish(self.own_number, math.inf)
 
     def _start_all_gather(
@@ -187,10 +193,10 @@ class EvaluationPeers:
             return is_drained or quorum is None or not quorum.is_member(self.members[number])
 
     def is_alive(self, number: int) -> bool:
-        """Return whether a member whose share is missing is only late.
+        """Return whether the member is in the quorum, and its store can be reached.
 
         A dead member may still be in the quorum: the lighthouse may not have noticed yet, or may
-        have died too. So this also tries to connect to the member's store.
+        have died too.
         """
         if self.is_gone(number):
             return False

@@ -1,4 +1,7 @@
-"""Keeps track of whether this rank's tensors hold the state that its state machine claims.
+"""Keeps track of whether this rank's tensors really hold the job's training state.
+
+The member's state *machine* (core/member/replica.py) tells the other groups which state this group
+has. That is its *claim*. The machine sees no tensors, so HeldState checks the claim.
 
 A rank gets the job's state in one of two ways. It takes the state over from another group
 (taking_over.py), or it begins a *history*: the job's steps since it last started, from step 0 or
@@ -6,9 +9,9 @@ from a checkpoint. In the second case the checkpoint is read here, when the rank
 (recovering.py). A *lineage* names a history and a step in it.
 
 A *torn* state is neither this rank's old state nor surely the job's, so no history may begin with
-it. The state is torn once a fetch has written into this rank's own tensors. A partial member's
-state is torn too, since it is not yet proven to equal the job's. A state stays torn until it is
-whole again.
+it. The state is torn once a transfer from another group has begun to overwrite this rank's tensors.
+A partial member's state is torn too, since it is not yet proven to equal the job's. A state stays
+torn until it is known to be the job's, or a checkpoint replaces it.
 """
 
 from everstep.core.member.replica_events import ReadyToJoin
@@ -29,9 +32,8 @@ class HeldState:
         self._catch_up = catch_up
         # Whoever writes unproven values into the tensors sets this. Only this class clears it.
         self.is_torn = False
-        # The machine's `evictions` counts how often the group has lost its state. This field has
-        # the count from when this rank last got a state, or None if it never has. That state is
-        # valid while the count stays the same.
+        # The machine's `evictions` goes up whenever the group loses its state. This is its value
+        # when this rank last got a state, or None if this rank has never got one.
         self._evictions_at_load: int | None = None
         # The step of the state that the script has made, or loaded by itself.
         self._scripts_step = presence.replica.config.start_step
@@ -88,9 +90,8 @@ class HeldState:
         """Return whether `lineage` is at the loaded checkpoint's step. If not, tell the machine.
 
         Suppose that the history was to begin at step 200, but that checkpoint is damaged, and the
-        one of step 100 was read. Then this tells the machine "100", and returns False.
-        The caller then returns early. On the next try, this group tells the other groups that it is
-        at step 100.
+        one of step 100 was read. Then this tells the machine "100", and returns False. The
+        machine's next claim is for step 100.
 
         Only the leader tells the machine, so a follower always gets True.
         """
@@ -103,6 +104,6 @@ class HeldState:
             # In a failure round the machine is *frozen*: it has reported its step to the
             # lighthouse, and must not change it. So `_checkpoint_step` is kept for a later call.
             if not presence.replica.is_frozen and presence.replica.lineage == lineage:
-                # The Stepper has fed the first ReadyToJoin. A later one only sets the start step.
+                # The group has already joined, so this event only corrects its start step.
                 presence.feed(ReadyToJoin(step))
         return False

@@ -3,7 +3,8 @@
 Options are declared in EverstepOptions, TorchrunOptions and FtLauncherOptions. To add an option,
 add an attribute to one of these classes. The parser, the help, the environment variables, the keys
 of config files and the tables in docs/ are all generated from them.
-option_declaration.py explains the arguments of `option`.
+option_declaration.py explains the arguments of `option`. `switch(text)` is short for
+`option(FLAG, text, default="0")`.
 
 An option with `has_effect=False` is accepted but ignored. Its help says why it is not needed.
 """

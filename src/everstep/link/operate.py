@@ -2,7 +2,8 @@
 
 `ask` sends a request such as `drain` or `stop`, and `job_status` reads the status. Each function
 blocks until the answer has come. Its `target` (dial.py) names the lighthouse and the job, and has
-the job's token. http_requests.py does the sending.
+the job's token. http_requests.py does the sending. A request's `scope` is the permission that it
+needs: "read" or "operate".
 """
 
 import contextlib
@@ -42,12 +43,16 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
     """
     path = f"/api/v1/{request}?{urlencode({'job': target.credentials.job_id, **query})}"
     may_repeat = request in REPEATABLE_REQUESTS
-    return request_in_turn(target, "POST", path, "operate", may_repeat=may_repeat)
+    return request_in_turn(target, "POST", path, scope="operate", may_repeat=may_repeat)
 
 
 def due_alarms(target: LinkTarget, wanted: Ask) -> Answer:
-    """Return the job's alarms that are due, which the caller is to send. Raises as `ask` does."""
-    text = ask(target, "alarms", ask=msgspec.json.encode(wanted).decode())
+    """Return the job's alarms that are due, which the caller is to send.
+
+    `wanted` says who asks, and for which webhook or command. Raises as `ask` does.
+    """
+    query = {"ask": msgspec.json.encode(wanted).decode()}
+    text = ask(target, "alarms", **query)
     try:
         return msgspec.json.decode(text, type=Answer)
     except msgspec.MsgspecError as error:
@@ -59,7 +64,7 @@ def lighthouse_status(target: LinkTarget) -> dict[str, Any]:
 
     Raises as `ask` does.
     """
-    text = request_in_turn(target, "GET", "/api/v1/status", "read")
+    text = request_in_turn(target, "GET", "/api/v1/status", scope="read")
     with contextlib.suppress(msgspec.DecodeError):
         status = msgspec.json.decode(text, type=dict[str, Any])
         if "jobs" in status:
@@ -85,6 +90,5 @@ def job_report(target: LinkTarget) -> str:
 
     Raises as `ask` does.
     """
-    return request_in_turn(
-        target, "GET", f"/api/v1/report?{urlencode({'job': target.credentials.job_id})}", "read"
-    )
+    path = f"/api/v1/report?{urlencode({'job': target.credentials.job_id})}"
+    return request_in_turn(target, "GET", path, scope="read")

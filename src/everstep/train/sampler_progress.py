@@ -10,10 +10,12 @@ Without `global_batch_size` a step has one block for each slot.
 With `global_batch_size` the number of steps must not depend on failures. Suppose that it makes 16
 blocks a step, and one of four groups dies. The step commits with 12 blocks, so 4 blocks are *owed*.
 They are spread evenly over the epoch's end: each of its last four steps takes 17 blocks, of which
-one is an *extra* block. Owed blocks only make steps larger, and stand for no particular samples.
-The samples that the dead group had drawn do not wait: the very next step draws them first.
+one is an *extra* block.
 
-Samples that are missing from an epoch's final step are owed in the next epoch. Nothing can make up
+The owed blocks are only a count, which decides how large steps are. They do not decide which
+samples a step draws: the very next step begins with the samples that the dead group had drawn.
+
+Blocks that are missing from an epoch's final step are owed in the next epoch. Nothing can make up
 for the job's last step, so the sampler's `check` lets it commit only if no blocks are missing.
 """
 
@@ -105,8 +107,10 @@ class SamplerProgress:
     def may_be_last_step(self, epoch_count: int) -> bool:
         """Return whether a job of `epoch_count` epochs may end with the step at hand.
 
-        0 means that the count is unknown, and then any epoch may be the last. Without
-        `global_batch_size` the last step needs no care, and the result is always False.
+        `epoch_count` is 0 if it is unknown, and then any epoch may be the last.
+
+        Without `global_batch_size` the result is always False: if a step lacks samples, the epoch
+        goes on until they are committed.
         """
         if self.global_batch_size is None:
             return False
@@ -144,7 +148,8 @@ class SamplerProgress:
         assert self.global_batch_size is not None
         steps_left = self.steps_left(self.epoch, self.global_batch_size)
         # This rounds down, which leaves the remainder to the epoch's last steps.
-        return self.owed_blocks_per_rank(share) // steps_left * share.total
+        extra_per_rank = self.owed_blocks_per_rank(share) // steps_left
+        return extra_per_rank * share.total
 
     def owed_blocks_per_rank(self, share: Share) -> int:
         return self._owed_samples // self.batch_size // share.total
@@ -153,7 +158,8 @@ class SamplerProgress:
     #
     # `contributions` says what one rank of each group has drawn. A contribution's `slots` is 0 if
     # that rank has drawn nothing. In the usual step, all slots are filled in order and all members
-    # have drawn equally often. Then `common` returns one contribution that stands for all.
+    # have drawn equally often. Then `contributions.common` returns one contribution that stands for
+    # all. Otherwise it returns None.
 
     def blocks_of(self, contributions: Contributions, share: Share) -> Iterable[int]:
         """Return the numbers of all blocks that any rank has trained on in this step.

@@ -1,8 +1,8 @@
 """Tracks the learning-rate schedulers that a script steps itself, and never passes to Everstep.
 
 There are two reasons to track them. A replica group that joins the job must get their state. And a
-script calls `scheduler.step()` after `optimizer.step()` even if that step has aborted. The schedule
-would then run ahead of the job, so such a call is undone before the next vote.
+script that calls `scheduler.step()` after every `optimizer.step()` does so after an aborted step
+too. Its schedule would run ahead of the job, so that call is undone before the next vote.
 
 es.Optimizer calls `before_step` before each vote, and `step_decided` after it. `step_decided` takes
 a snapshot. The next `before_step` compares it with the schedulers, to see what the script has done
@@ -46,7 +46,7 @@ class _Pace:
     """Whether the script steps its schedulers after every step, or less often, such as per epoch.
 
     Only in the first case is a call after an aborted step undone. In the second case the call marks
-    the end of an epoch, and must stay. All groups need the same pace, so that they undo alike.
+    the end of an epoch, and must stay. All replica groups need the same pace, to undo alike.
     """
 
     # True is the safer guess. If it is wrong, it harms only when an epoch's last step aborts.
@@ -67,9 +67,10 @@ class ScriptSchedulers:
         self._pace = _Pace()
 
     def find(self) -> dict[str, Any]:
-        """Return the schedulers by name, such as "StepLR 0". Every group has the same set of names.
+        """Return the schedulers by name, such as "StepLR 0".
 
-        The first call is slow, since it looks at every object of the process.
+        Every replica group has the same set of names. The first call is slow, since it looks at
+        every object of the process.
         """
         if self._found is None:
             with _unfrozen(self._optimizers[0]):
@@ -91,22 +92,23 @@ class ScriptSchedulers:
         return self._found
 
     def before_step(self) -> None:
-        """Learn the pace if the last step has committed, or undo `scheduler.step()` if not."""
+        """After a committed step, learn the pace. After an aborted one, undo `scheduler.step()`."""
         self._pace = self._observed_pace()
         self.undo_aborted_step()
-        # A commit's snapshot serves only to learn the pace, so it is no longer needed.
+        # The snapshot of a committed step serves only to learn the pace, so it is no longer needed.
         if self._snapshot is not None and self._snapshot.is_committed:
             self._snapshot = None
 
     def _observed_pace(self) -> _Pace:
-        """Return the pace. It is per step if a scheduler has moved since a commit's snapshot."""
+        """Return the pace. If there is a snapshot of a committed step, learn the pace from it."""
         if self._snapshot is None or not self._snapshot.is_committed:
             return self._pace
         has_moved = not _are_equal(self._states(), self._snapshot.states)
         return _Pace(is_per_step=has_moved, is_guess=False)
 
     def undo_aborted_step(self) -> None:
-        """If the last step has aborted, undo the `scheduler.step()` that has followed it."""
+        """If the pace is per step, undo the `scheduler.step()` that follows an aborted step."""
+        # At a slower pace, such as per epoch, `step_decided` takes no snapshot of an aborted step.
         if self._snapshot is None or self._snapshot.is_committed:
             return
         # If no scheduler has moved, a changed `lr` was set by the script directly, and must stay.
@@ -196,7 +198,7 @@ def _class_and_lambda_lines(scheduler: Any) -> tuple[str, list[int]]:
     """Return the key to sort by: the class name, and the source lines of a LambdaLR's functions.
 
     Two LambdaLRs may differ only in their functions, so `load_state_dict` cannot tell them apart by
-    their settings. Sorting by the lines gives each the same name in every group.
+    their settings. Sorting by the lines gives each the same name in every replica group.
     """
     functions = vars(scheduler).get("lr_lambdas", ())
     lines = [it.__code__.co_firstlineno for it in functions if inspect.isfunction(it)]
@@ -230,7 +232,10 @@ def _unfrozen(optimizer: torch.optim.Optimizer) -> Iterator[None]:
 
 
 def _is_frozen(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether a search fails to find the optimizer as the owner of its own attributes."""
+    """Return whether `gc.freeze()` has hidden the optimizer from `gc.get_referrers`.
+
+    The optimizer refers to its own attributes, so it is among their referrers unless it is hidden.
+    """
     # Depending on the version of Python, an object refers to its __dict__ or to the values in it.
     owners = gc.get_referrers(vars(optimizer), optimizer.param_groups)
     return all(owner is not optimizer for owner in owners)

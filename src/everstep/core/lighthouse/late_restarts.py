@@ -23,7 +23,7 @@ class LateRestarts:
 
     def __init__(self) -> None:
         # The groups that finished the job, and the links of the agents that were connected then.
-        # Their run outlasts the job's end: it is over only when the last of those agents has gone.
+        # The job's run is over only when the last of those agents has gone.
         self._finishers: frozenset[str] = frozenset()
         self._agents_at_finish: frozenset[int] = frozenset()
         # The links of agents that connected after the job's end, but before that run was over.
@@ -36,10 +36,13 @@ class LateRestarts:
         self._late_restart_deadline = 0.0
 
     def note_agent(self, link: int, connected: Set[int]) -> None:
-        """Note that an agent reports its workers. `connected` has the agents known before that."""
-        # An agent that connects before the finished run's agents have gone belongs to that run.
-        if self._finishers and not connected.isdisjoint(self._agents_at_finish):
+        """Note the agent on `link`. `connected` has the links of the agents already known."""
+        if self._finishers and self._is_run_still_going(connected):
             self._late_agents.add(link)
+
+    def _is_run_still_going(self, connected: Set[int]) -> bool:
+        """Return whether an agent that was connected when the job finished is still connected."""
+        return not connected.isdisjoint(self._agents_at_finish)
 
     def job_ended(self, finishers: Iterable[str], connected: Set[int], now: float) -> None:
         """Note the job's end. `finishers` are the groups whose scripts finished the training.
@@ -67,8 +70,10 @@ class LateRestarts:
           over. The group may have come back on another node.
         - Its agent was connected when the job finished, and its group did not finish.
 
-        The first two cases hold for LATE_RESTART_S. A group that has finished may always connect
-        again. Its script may have a second training, or may have crashed while saving the model.
+        The first two cases apply only for LATE_RESTART_S after the job's end.
+
+        A group that has finished may always connect again. Its script may have a second training,
+        or may have crashed while saving the model.
         """
         is_missing = group in self._absent_at_finish and now < self._late_restart_deadline
         if not agents:
@@ -82,7 +87,8 @@ class LateRestarts:
     def _note_if_first_process(self, group: str, nonce: str) -> None:
         """Keep the nonce if this is the first process of a missing group to connect.
 
-        The process asks again if its link breaks before the answer, and must get the same answer.
+        If its link breaks before the refusal arrives, the process connects again with the same
+        nonce. It must then be refused again.
         """
         if self._absent_at_finish.get(group) == "":
             self._absent_at_finish[group] = nonce

@@ -3,6 +3,9 @@
 A *peer* is one such process, which speaks for its replica group. It need not be in the quorum. A
 *link* is a peer's connection, known by its number. Each job has one Roster, in its JobState
 (lighthouse_state.py).
+
+A peer's *workers* are the processes of its group, one for each rank. Its Hello lists them under the
+names that their agents have given them.
 """
 
 from collections.abc import Iterable
@@ -43,7 +46,7 @@ class Peer(msgspec.Struct):
     # The group has stepped aside as a partial member, and is not ready to join again.
     # Such a group must not be proposed. Each Hello, Ready and heartbeat updates this flag.
     is_away: bool = False
-    # The agents were asked whether these workers are alive (VouchFor), and have not confirmed it.
+    # VouchFor asks the agents whether the peer's workers are alive. These are not confirmed yet.
     unvouched: OrderedSet[str] = msgspec.field(default_factory=OrderedSet)
     # The explanation last sent to a joiner that is kept out for its Everstep release (releases.py).
     kept_out_for: str = ""
