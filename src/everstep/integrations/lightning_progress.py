@@ -15,14 +15,14 @@ from everstep.integrations.trainer import ReplicaGroupLoader
 
 
 def correct_step_count(trainer: Any, step: int) -> None:
-    """Set the Trainer's counters to the job's `step`, since it counts aborted steps too.
+    """Set the Trainer's counters to the job's `step`. The Trainer also counts aborted steps.
 
     Call this within the strategy's `optimizer_step`, once the step is decided.
     """
     loop = trainer.fit_loop.epoch_loop
     if trainer.lightning_module.automatic_optimization:
         step_counter = loop.automatic_optimization.optim_progress.optimizer.step
-        # `_batches_that_stepped` numbers the loggers' entries. The Trainer adds one later.
+        # `_batches_that_stepped` numbers the loggers' entries. The Trainer increments it later.
         loop._batches_that_stepped = step - 1
     else:
         step_counter = loop.manual_optimization.optim_step_progress

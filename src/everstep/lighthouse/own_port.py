@@ -23,8 +23,8 @@ class CannotListen(ConfigError):
 def bind_socket(settings: LighthouseSettings) -> socket.socket:
     """Return a socket that is bound, but does not listen yet.
 
-    So a port that is in use is noticed at once, and a lighthouse that waits for its election in
-    etcd refuses connections meanwhile.
+    Binding shows at once whether the port is in use. Listening comes later, because a lighthouse
+    must refuse connections while it waits for its election in etcd.
     """
     family = socket.AF_INET6 if ":" in settings.bind else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM)

@@ -40,8 +40,8 @@ from everstep.link.traffic import Traffic
 from everstep.net import fork_guard
 from everstep.net.tcp_options import set_tcp_options
 
-# Even just before the overall connect timeout, an attempt gets this long. A shorter one could only
-# time out, and would hide the real error. So the overall timeout may be exceeded by this much.
+# An attempt to connect gets at least this long. A shorter one could only time out, and would hide
+# the real error. So the wait for the first link may exceed its timeout by this much.
 DIAL_TIMEOUT_MIN_S = 1.0
 
 log = logging.getLogger("everstep.link")
@@ -235,6 +235,7 @@ class LinkClient(Generic[MessageT]):
 
     async def _attempt(self, session: aiohttp.ClientSession, first_wait: FirstLinkWait) -> None:
         """Try to open and serve one link, and log a failure. Raises if it is futile to retry."""
+        # An attempt at the first link is cut short when it is time to warn or to give up.
         soft_deadline = None if self._has_ever_opened else first_wait.next_deadline
         try:
             await self._connect_once(session, soft_deadline)
@@ -256,6 +257,7 @@ class LinkClient(Generic[MessageT]):
                 error, aiohttp.ClientConnectorError | aiohttp.ServerTimeoutError
             )
             if could_not_connect:
+                # Under failover, the next attempts also try the doors that we know of.
                 self._target = with_doors(self._target, self._doors)
 
     def _warn_or_give_up(self, first_wait: FirstLinkWait, now: float) -> None:

@@ -146,8 +146,9 @@ class NodeClient:
             while True:
                 self._raise_if_ended_or_refused()
                 if self._machine.stage is NodeStage.MEMBER:
-                    assert self._machine.last is not None
-                    return self._machine.last
+                    current_round = self._machine.last
+                    assert current_round is not None
+                    return current_round
                 if self._machine.stage is NodeStage.IDLE:
                     self._raise_if_closed()
                     # A round formed and ended again before this thread woke up.
@@ -156,10 +157,10 @@ class NodeClient:
                 if round_to_host is not None:
                     self._host_store(round_to_host, open_store)
                     continue
-                has_news = self._wait_for_news()
+                has_changed = self._wait_for_news()
                 # Without a link, LinkClient warns that the lighthouse is missing, which is more
                 # useful.
-                if not has_news and not has_warned and self.is_open:
+                if not has_changed and not has_warned and self.is_open:
                     warn_who_is_missing(self._machine.spec)
                     has_warned = True
 
@@ -329,9 +330,11 @@ class NodeClient:
     def report(self, report: Report) -> bool:
         """Send a report for the job's event log and the logs of its nodes.
 
-        An ExcludeNode report takes effect when this node next tries to join. Return False if the
-        link is down; the report is then sent after the next connect. Any thread may call this, and
-        it never blocks.
+        Return False if the link is down; the report is then sent after the next connect. Any thread
+        may call this, and it never blocks.
+
+        A report of the type ExcludeNode also bars this machine from the job. The node may stay in
+        its current round, and is refused when it asks for the next.
         """
         with self._changed:
             messages = self._machine.report(report)
@@ -350,8 +353,8 @@ class NodeClient:
             why_dropped = self._client.send(NodeHeartbeat(news))
             return not why_dropped
 
-    def _send_logs(self, number: int) -> None:
-        self._client.send(LogsShown(number, self.show_logs()))
+    def _send_logs(self, request_number: int) -> None:
+        self._client.send(LogsShown(request_number, self.show_logs()))
 
     # ---- LinkClient calls the `on_` methods below, on the link's thread
 

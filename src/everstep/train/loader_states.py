@@ -2,7 +2,7 @@
 
 Each replica group reads a shard of a ShardedLoader through a loader of the script's. Now and then
 sharded_loader.py has all groups exchange their loaders' `state_dict()`, as part of a step. If a
-group dies, the one that takes its shard over then need not read it from the beginning.
+group dies, another group can continue its shard from the last state that was shared.
 """
 
 from collections.abc import Container

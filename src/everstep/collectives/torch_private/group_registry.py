@@ -7,8 +7,8 @@ job. Unlike the ranks of torch's own groups, those come and go. These private na
 
 `_world.pg_group_ranks`: `broadcast` and `get_rank` translate ranks with this table.
 
-`_world.default_pg`, `pg_map`, `pg_names` and `pg_backend_config`: only `init_process_group` makes
-a default group, and only from a backend and a fixed number of ranks.
+`_world.default_pg`, `pg_map`, `pg_names` and `pg_backend_config` are set to make our group the
+default group. The public way, `init_process_group`, needs a backend and a fixed number of ranks.
 
 `_get_default_group` is replaced: `get_rank(group)` always calls it, and so would raise in a
 script that has no default group.

@@ -44,6 +44,8 @@ DEFAULT_JOB_ID = "default"
 # each start of the lighthouse. A vote carries a quorum id as one signed 64-bit number, which leaves
 # 31 bits for the epoch. The lighthouse may move to a Hello's epoch plus 1, which must fit too.
 EPOCH_MAX = (1 << 31) - 2
+# A *contender* is a process that claims the replica_id of a connected process. At most this many
+# contenders are remembered.
 CONTENDERS_MAX = 1000
 
 
@@ -67,9 +69,8 @@ class Admission:
         self._rounds = rounds
         self._proposer = proposer
         self._workers = workers
-        # A *contender* is a process that claims the replica_id of a connected process. This maps a
-        # contender's nonce (the id of its process) to the time of its first Hello plus two
-        # heartbeats. If the connected process is still heard after that, the contender is refused.
+        # This maps a contender's nonce (the id of its process) to the time of its first Hello plus
+        # two heartbeats. If the connected process is heard after that, the contender is refused.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # For each replica_id, this is the incarnation that became a joiner last.
         self._last_joiner_of: dict[str, MemberId] = {}
@@ -81,19 +82,17 @@ class Admission:
         if any(known is not None and known.epoch > EPOCH_MAX for known in ids):
             return [Close(link, f"the Hello names an epoch above the maximum of {EPOCH_MAX}")]
         refusal = self._refusal(hello, now) or self._refusal_of_other_job(hello, now)
-        out: list[Effect] = []
-        if refusal is None:
-            refusal, out = self._strangers.judge(hello, now)
-            if refusal is not None:
-                # If a Grant has left this process out, its agent may have an order to kill it. That
-                # is no longer needed, since the refusal tells the process what to do.
-                self._workers.pardon(hello.workers)
-        if refusal is None:
-            warning = self._warn_if_one_more(link, hello)
-            return out + self._place(link, hello, now) + warning
-        out.append(Send(refusal, (link,)))
-        # After EVICTED the process says Hello again on the same link. Any other refusal closes it.
-        return out if refusal.code is RefusalCode.EVICTED else [*out, Close(link, refusal.detail)]
+        if refusal is not None:
+            return _refuse(link, refusal)
+        refusal, out = self._strangers.judge(hello, now)
+        if refusal is not None:
+            # If a Grant has left this process out, its agent may have an order to kill it. That
+            # is no longer needed, since the refusal tells the process what to do.
+            self._workers.pardon(hello.workers)
+            return out + _refuse(link, refusal)
+        # The warning must count the job's groups before `_place` adds this one.
+        warning = self._warn_if_one_more(link, hello)
+        return out + self._place(link, hello, now) + warning
 
     def _place(self, link: int, hello: Hello, now: float) -> list[Effect]:
         """Admit the process, unless another live process is connected under its replica_id."""
@@ -227,17 +226,7 @@ class Admission:
         # because this lighthouse may have given the same number to somebody else.
         if is_new_process or hello.lighthouse != self._state.lighthouse:
             member = MemberId(member.replica_id, self._state.new_incarnation(out))
-        peer = Peer(member, hello, link, heard_at=now, holds_state=hello.report.has_state)
-        peer.is_away = hello.report.is_away
-        # After an eviction, a process says Hello again on the same link, under a new incarnation.
-        # The entry of its evicted incarnation is then still on that link, and is replaced.
-        former_self = self._roster.on(link)
-        if former_self is not None:
-            self._roster.forget(former_self.member)
-            self._detector.forget(former_self.member)
-            peer.heartbeat = former_self.heartbeat
-        self._roster.add(peer)
-        self._detector.watch(member, now)
+        peer = self._add_peer(member, link, hello, now)
         self._state.return_deadlines.pop(member, None)
         welcome = Welcome(
             member=member,
@@ -253,20 +242,44 @@ class Admission:
             current = self._state.current
             is_current = current is not None and quorum_id == current.id
             if is_current or quorum_id in self._state.proposals:
-                # The process has this quorum's member list.
+                # The process has this quorum's member list, so it can be sent just the changes.
                 peer.known_lists.add(quorum_id)
             out += self._hello_with_state(peer, now)
         else:
             out += self._hello_without_state(peer, now)
+        out += self._suspect_older_incarnations(member, now)
+        out += self._warn_of_other_release(member)
+        return out + self._proposer.propose(now)
+
+    def _add_peer(self, member: MemberId, link: int, hello: Hello, now: float) -> Peer:
+        """Enter the process in the roster, and have the failure detector watch it."""
+        peer = Peer(member, hello, link, heard_at=now, holds_state=hello.report.has_state)
+        peer.is_away = hello.report.is_away
+        # After an eviction, a process says Hello again on the same link, under a new incarnation.
+        # The entry of its evicted incarnation is then still on that link, and is replaced.
+        former_self = self._roster.on(link)
+        if former_self is not None:
+            self._roster.forget(former_self.member)
+            self._detector.forget(former_self.member)
+            peer.heartbeat = former_self.heartbeat
+        self._roster.add(peer)
+        self._detector.watch(member, now)
+        return peer
+
+    def _suspect_older_incarnations(self, member: MemberId, now: float) -> list[Effect]:
+        out: list[Effect] = []
         for older in list(self._state.known_as(member.replica_id)):
             if older.incarnation < member.incarnation:
                 self._detector.forget(older)
                 out += self._rounds.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
-        # Warn the joiners that run another release of Everstep than the job. A joiner's Hello
-        # concerns only that joiner. A member's Hello may be the first to show which release the job
-        # runs, so it concerns all joiners.
-        concerned = [member] if member in self._joiners else self._joiners
-        return out + releases.warn_kept_out(self._state, concerned) + self._proposer.propose(now)
+        return out
+
+    def _warn_of_other_release(self, sender: MemberId) -> list[Effect]:
+        """After a Hello, warn the joiners that run another release of Everstep than the job."""
+        if sender in self._joiners:
+            return releases.warn_kept_out(self._state, [sender])
+        # A member's Hello may be the first to show the job's release, so check all joiners.
+        return releases.warn_kept_out(self._state, self._joiners)
 
     def _shorten_wait_for(self, gone: tuple[MemberId, ...], now: float) -> None:
         """Wait only briefly for the members that a Hello reports as failed.
@@ -296,16 +309,15 @@ class Admission:
         out += clear_suspicion(self._state, member, "it connected again")
         # Bring the member up to date with what has happened while its link was down.
         if state.round is not None and peer.hello.round > state.round.id:
-            # The member has answered a round with a higher id, and would ignore the open round. So
-            # open a new one. `Strangers.judge` has just raised the epoch, which makes the new id
-            # high enough.
-            #
-            # This can happen if an earlier lighthouse's clock was ahead: a round's id begins with
-            # the epoch, which a restarted lighthouse takes from its clock.
+            # A round's id begins with the epoch, which a restarted lighthouse takes from its clock.
+            # If the previous lighthouse's clock was ahead, its rounds may have higher ids than ours.
+            # A member that has answered such a round would ignore our open round, so open a new
+            # one. Its id is high enough, since `Strangers.judge` has just raised the epoch.
             why = f"{member} knows round {peer.hello.round}"
             out += self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         elif state.round is not None:
             if has_quorum_changed:
+                # The open round must now ask the members of the new quorum.
                 out += self._rounds.restate_round(now)
             else:
                 out += self._rounds.notice_again(member)
@@ -326,33 +338,40 @@ class Admission:
         return out
 
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
-        """Make the process a joiner.
-
-        If it is in the quorum already, resend what it may have missed: the Notice that opens a
-        round, or the Switch that tells it to enter the quorum.
-        """
         state = self._state
         member = peer.member
         if member in state.suspects or state.is_evicted(member):
             return self._evict_on_hello(peer)
         if state.is_current(member):
-            assert state.current is not None
-            if state.round is not None:
-                return list(self._rounds.notice_again(member))
-            if state.is_founding:
-                # In a history's first quorum, all copy the initial state of one member, the
-                # founder. If `member` is the founder and has missed its Switch, nobody holds the
-                # state. The answers to a round show whether anybody does.
-                why = f"{member} holds no state yet"
-                return self._rounds.open_round(
-                    victims=(), cause=Cause.OUT_OF_STEP, detail=why, now=now
-                )
-            switch = Send(
-                Switch(state.current.id, full_list(state.current)), self._roster.links_of([member])
-            )
-            # The process gets this quorum's member list with the Switch.
-            peer.known_lists.add(state.current.id)
-            return [switch, *self._proposer.resend_proposal(member)]
+            return self._take_back_member_without_state(peer, now)
+        return self._add_joiner(member)
+
+    def _take_back_member_without_state(self, peer: Peer, now: float) -> list[Effect]:
+        """Answer a process that is in the quorum already, but holds no state.
+
+        It may have missed the Notice that opens a round, or the Switch that tells it to enter the
+        quorum.
+        """
+        state = self._state
+        member = peer.member
+        assert state.current is not None
+        if state.round is not None:
+            return list(self._rounds.notice_again(member))
+        if state.is_founding:
+            # In a history's first quorum, all copy the initial state of one member, the founder.
+            # If `member` is the founder and has missed its Switch, nobody holds the state. The
+            # answers to a round show whether anybody does.
+            why = f"{member} holds no state yet"
+            return self._rounds.open_round(victims=(), cause=Cause.OUT_OF_STEP, detail=why, now=now)
+        switch = Send(
+            Switch(state.current.id, full_list(state.current)), self._roster.links_of([member])
+        )
+        # The process gets this quorum's member list with the Switch.
+        peer.known_lists.add(state.current.id)
+        return [switch, *self._proposer.resend_proposal(member)]
+
+    def _add_joiner(self, member: MemberId) -> list[Effect]:
+        state = self._state
         # A group has at most one joiner, so this process replaces an earlier one.
         older = self._last_joiner_of.get(member.replica_id)
         if older is not None:
@@ -380,3 +399,10 @@ class Admission:
             EventKind.MEMBER_EVICTED, peer.member, quorum=self._state.current, evidence=detail
         )
         return [*evict_without_event(self._state, peer.member, detail), evicted]
+
+
+def _refuse(link: int, refusal: Refused) -> list[Effect]:
+    if refusal.code is RefusalCode.EVICTED:
+        # The link stays open, since the process says Hello again on it.
+        return [Send(refusal, (link,))]
+    return [Send(refusal, (link,)), Close(link, refusal.detail)]

@@ -1,10 +1,12 @@
 """Decides whether a failure round is complete, and what happens to the interrupted step (rule G3).
 
 In a *failure round* the lighthouse collects a report from every member but the *suspects*, which
-seem to have failed. `count_round` returns Pending, Lost or Won, like etcd raft's `quorum`.
-`resolve` then decides the step from the survivors' reports. It relies on two facts: a member votes
-only when its script has every result of the step, and it never changes its vote. So a member can
-commit or abort at once if, and only if, it has voted. The rules are in docs/protocol.md.
+seem to have failed. `count_round` returns Pending, Lost or Won.
+
+`resolve` then decides the step from the survivors' reports. If all survivors have voted on the
+latest attempt, their votes commit or abort it. Otherwise they finish that attempt, and then vote.
+This relies on two facts: a member votes only when its script has every result of the step, and it
+never changes its vote. The rules are in docs/protocol.md.
 """
 
 from collections.abc import Collection, Hashable, Mapping, Sequence
@@ -66,13 +68,9 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
         )
     survivors = tuple(m for m in needed if view.reports[m].has_state)
     if not survivors:
-        # Nobody holds the state, so find out whether any training is lost. A step commits only with
-        # every member's vote. If a member of the history's first quorum never had the state, it has
-        # never voted, and so no step was ever committed.
-        never_had_it = any(
-            view.reports[m].never_had_state for m in view.current.member_ids if m in view.reports
-        )
-        return Lost(is_unused=view.is_founding and never_had_it)
+        # If the job's first quorum has committed no step, no training is lost.
+        is_unused = view.is_founding and _has_provably_committed_nothing(view.current, view)
+        return Lost(is_unused=is_unused)
     # Survivors that have said Goodbye are about to end. A Grant to them alone would evict the
     # suspects, and the job's state would be lost although a suspect may still hold it.
     if view.may_return and all(m in view.departed for m in survivors):
@@ -87,6 +85,14 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
                 f"proposal {proposal.id} may have been adopted by members that do not answer"
             )
     return Won(survivors)
+
+
+def _has_provably_committed_nothing(quorum: Quorum, view: RoundView) -> bool:
+    """Return whether a member of `quorum` reports that it never had the state.
+
+    Such a member has never voted on a step, and a step commits only with every member's vote.
+    """
+    return any(m in view.reports and view.reports[m].never_had_state for m in quorum.member_ids)
 
 
 def _may_be_running(proposal: Quorum, survivors: Sequence[MemberId], view: RoundView) -> bool:
@@ -107,7 +113,7 @@ def _may_be_running(proposal: Quorum, survivors: Sequence[MemberId], view: Round
     members = set(proposal.member_ids)
     if not members or any(survivor in members for survivor in survivors):
         return False
-    if any(m in view.reports and view.reports[m].never_had_state for m in members):
+    if _has_provably_committed_nothing(proposal, view):
         return False
     reports = [view.reports[survivor] for survivor in survivors]
     return all(
@@ -169,8 +175,8 @@ def contradicting(reports: Sequence[Report]) -> list[Report]:
 def _distinct(reports: Sequence[Report]) -> list[Report]:
     """Return one report for each distinct claim: a lineage, attempt, phase and tag.
 
-    The claims are sorted by their last position in `reports`. That order is an arbitrary choice.
-    It decides which claims `contradicting` tries, and which wins a tie.
+    The claims come in the order in which they last appear in `reports`. Another order would do as
+    well. The order decides only which claims `contradicting` tries, and which claim wins a tie.
     """
     first_report: dict[Hashable, Report] = {}
     last_position: dict[Hashable, int] = {}

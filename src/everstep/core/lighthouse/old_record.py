@@ -28,7 +28,6 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
     the old record, quorum 7 does not descend from that one. The record then stays, and the two
     states are rivals.
     """
-    newest = hello.report.newest
     served = state.served
     if served is None or hello.lighthouse != state.lighthouse:
         return False
@@ -37,14 +36,18 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
         and branch.continues(served)
         and not state.has_issued(hello.lighthouse, branch.newest)
     )
-    # Even a process without state may have heard of a later quorum. It has no history to name,
-    # so its Branch is built with "". That is enough for `has_passed`, which compares only ids.
-    knows_later_quorum = (
-        newest is not None
-        and _names_unknown_quorum(state, hello)
-        and Branch(hello.lighthouse, "", newest, hello.gaps).has_passed(served.newest)
-    )
-    return has_later_state or knows_later_quorum
+    # Even a process without state may have heard of a later quorum.
+    return has_later_state or _knows_later_quorum(state, hello, served)
+
+
+def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
+    """Return whether the process names an unknown quorum that descends from the current one."""
+    newest = hello.report.newest
+    if newest is None or not _names_unknown_quorum(state, hello):
+        return False
+    # `has_passed` compares only quorum ids, so the history needs no name.
+    heard_of = Branch(lighthouse=hello.lighthouse, history="", newest=newest, gaps=hello.gaps)
+    return heard_of.has_passed(served.newest)
 
 
 def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
@@ -78,27 +81,26 @@ def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
     if not _names_unknown_quorum(state, hello) or state.is_state_given_up or state.has_holder():
         return []
     others = (name for name in hello.peers if name != hello.report.member.replica_id)
-    are_new = [state.note_missed(name, now, branch=None) for name in others]
-    return [state.persist()] if any(are_new) else []
+    are_newly_missed = [state.note_missed(name, now, branch=None) for name in others]
+    return [state.persist()] if any(are_newly_missed) else []
 
 
 def advance_ids_past(state: JobState, hello: Hello) -> None:
-    """Begin a later epoch if needed, so that the next ids are new to this process.
+    """Begin a later epoch if needed, so that the next ids exceed all that the process knows.
 
     The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number.
     """
     newest = hello.report.newest or QuorumId(0, 0)
-    # The next ids that we issue must be higher than any that the process knows.
     if hello.lighthouse == state.lighthouse:
         state.highest_id_seen = max(state.highest_id_seen, newest)
-        # An id from our own record is harmless if we have reached it already.
-        last_harmless_quorum = QuorumId(state.epoch, state.seq)
-        last_harmless_round = FailureRound(state.epoch, state.rounds_opened)
+        # An id from our own record needs a later epoch only if we have not reached that id yet.
+        quorum_limit = QuorumId(state.epoch, state.seq)
+        round_limit = FailureRound(state.epoch, state.rounds_opened)
     else:
-        # An id from another record is harmless only if it was issued in an earlier epoch.
-        last_harmless_quorum = QuorumId(state.epoch, 0)
-        last_harmless_round = FailureRound(state.epoch, 0)
-    if newest > last_harmless_quorum or hello.round > last_harmless_round:
+        # An id from another record needs a later epoch unless it was issued before our epoch.
+        quorum_limit = QuorumId(state.epoch, 0)
+        round_limit = FailureRound(state.epoch, 0)
+    if newest > quorum_limit or hello.round > round_limit:
         state.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
 
 

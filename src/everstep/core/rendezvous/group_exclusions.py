@@ -2,7 +2,7 @@
 
 An *excluded* machine may join no rendezvous of the job until an operator *admits* it. All groups
 share one list (exclusions.py), but each group's rendezvous (rendezvous.py) reaches only its own
-nodes. So each has an object of this class, which sends them the list after every change.
+nodes. So each rendezvous has a GroupExclusions, which sends its nodes the list after every change.
 """
 
 from everstep.core.messages import Effect, Log, Publish, SendToNodes
@@ -43,11 +43,9 @@ class GroupExclusions:
     def on_hello(
         self, hello: NodeHello, now: float, *, is_from_before_restart: bool
     ) -> list[Effect]:
-        """Exclude the node if it keeps failing.
-
-        A node that was connected before a restart of the lighthouse also brings the list back.
-        """
+        """Restore the list after a restart of the lighthouse. Exclude a node that keeps failing."""
         if is_from_before_restart:
+            # The Hello has the node's copy of the list, which it received before the restart.
             for excluded in hello.excluded:
                 self._exclusions.add(excluded.machine, excluded.reason)
         if why := self._exclusions.note_connect(hello.node, now):
