@@ -53,7 +53,7 @@ class Comparison:
 
     In each step every member sends `digest(step)` with its vote. If two differ, all call
     `investigate` together. If that finds ROUNDING, all call `level` next. Only the training thread
-    uses it.
+    uses this class.
 
     With `within=0` nothing is compared. `host` is the type of device whose memory is read directly.
     Tests pass another type, so that CPU tensors take the code path for GPUs.
@@ -126,17 +126,17 @@ class Comparison:
     # ---- at each vote
 
     def digest(self, step: int) -> int:
-        """Return a digest of this step's part of the weights, or NOTHING, which matches any digest.
+        """Return the digest to send with this step's vote, or NOTHING, which matches any digest.
 
-        For weights on a GPU, this only starts to compute the step's digest, so that nobody waits
-        for the GPU. It returns the digest that the previous step has started.
+        For weights on the CPU, that is the digest of this step's part. For weights on a GPU, it is
+        the previous step's digest: this step's is only started, so that nobody waits for the GPU.
         """
         if not self._within_steps:
             return NOTHING
         if self._levelled_at is not None:
-            # The members round differently, so real digests would differ in every step. They send
-            # none until it is time to level them again. Then each sends a random number. Those
-            # differ, which starts the investigation.
+            # The members round differently, so real digests would differ in every step. Each member
+            # sends NOTHING until the next levelling is due, and then a random number. The random
+            # numbers differ, which starts the investigation.
             is_due = step - self._levelled_at >= self._within_steps
             return secrets.randbits(62) if is_due else NOTHING
         if self._first_step is None or step < self._first_step:

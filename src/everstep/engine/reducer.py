@@ -129,10 +129,10 @@ class Reducer:
         # With FSDP1, autograd may give a gradient to the flat parameters alone.
         for flat in flat_parameters(module):
             self._trained.hook(flat)
-        # Our hook must run before FSDP2's hook gathers the weights: ours loads a joiner's weights.
         hook = BeforeForward(weakref.ref(self._engine), self.before_forward, module)
         if len(self.buffers.all):
             hook.prepare_buffers = self._before_module_is_called
+        # Our hook loads a joiner's weights, so it must run before FSDP2's hook gathers them.
         self._forward_hook = module.register_forward_pre_hook(hook, prepend=True)
 
     def remove_hooks(self) -> None:
@@ -261,8 +261,9 @@ class Reducer:
 
     def _find_copies(self) -> None:
         """Find out whether the other ranks of this group hold copies of the module."""
-        # Look only once. But a Manager closes its Copies when it ends, so look again after that.
-        if self._has_looked_for_copies and (self._copies is None or self._copies.is_open):
+        # A Manager closes its Copies when it ends, and makes new ones if it starts again.
+        are_copies_closed = self._copies is not None and not self._copies.is_open
+        if self._has_looked_for_copies and not are_copies_closed:
             return
         self._has_looked_for_copies = True
         self._copies = self._engine.holdings.begin_training(self._name)
@@ -360,8 +361,9 @@ class Reducer:
 
     def _on_backward_end(self) -> None:
         """Reduce the remaining buckets, so that `backward()` returns with the averages."""
-        # Under `steps()` only the last batch's pass is reduced, so `passes` must still be 0 here.
-        if self.passes and self._engine.step_so_far.batches_handed_out:
+        # With `sampler.steps()`, a step reduces only one backward pass: that of its last batch.
+        uses_sampler_steps = self._engine.step_so_far.batches_handed_out > 0
+        if uses_sampler_steps and self.passes > 0:
             raise ConfigError(
                 "the gradients of this step are averaged already: with steps(), call backward() "
                 "once for each batch, before you take the next one. If a batch has several losses, "
@@ -449,10 +451,13 @@ class BeforeForward:
             engine = self._engine()
             if engine is not None:
                 engine.note_evaluation()
+        if module is not self._module:
+            # This is a copy of the module. Even a shallow copy has the original's hooks.
+            return
         # `begin` runs in eval mode too: some scripts train in that mode, to switch off dropout.
-        if self._begin is not None and module is self._module and torch.is_grad_enabled():
+        if self._begin is not None and torch.is_grad_enabled():
             self._begin()
-        if self.prepare_buffers is not None and module is self._module:
+        if self.prepare_buffers is not None:
             self.prepare_buffers()
 
     def __deepcopy__(self, _: object) -> "BeforeForward":

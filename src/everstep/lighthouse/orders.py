@@ -29,6 +29,9 @@ STOPPED = "an operator has stopped the job"
 DRAINED = "an operator has drained it"
 OUTLIVED = "the job has ended while this group hung in its first steps"
 
+# An outsider is killed after this share of `grace_s`, so that it is gone before `grace_s` is over.
+OUTSIDER_GRACE_SHARE = 0.8
+
 
 class Orders:
     """Sends orders to the agents of one job. Use it on the server's loop only."""
@@ -149,8 +152,8 @@ class Orders:
             return links
         rows: Any = self.book.status(time.monotonic())["groups"]
         if name in rows:
-            # The row has the command that starts the group again, in pieces. The entry "next" joins
-            # them, with a placeholder for the lighthouse's address.
+            # The command that starts the group again is stored with a gap for the lighthouse's
+            # address. In the text under "next", a placeholder fills that gap.
             command = as_entries(rows[name]["command"])["next"]
             raise LookupError(
                 f"the `everstep run` of {_display_name(name)} has ended. "
@@ -166,8 +169,8 @@ class Orders:
     def stop(self, members: Iterable[str], status: Status, grace_s: float) -> None:
         """Tell the agents that the job is stopped, so that they start no group again.
 
-        Groups that hold state get LET_END: they leave at a step boundary, and end by themselves.
-        All other groups get END, and their agents end them with signals.
+        Groups that have a Manager and hold state get LET_END: they leave at a step boundary, and
+        end by themselves. All other groups get END, and their agents end them with signals.
         """
         # If the job is stalled when it is first stopped, keep that fact for the status.
         if not self.book.is_stopped:
@@ -177,16 +180,16 @@ class Orders:
         has_agents = bool(self.book.groups())
         self.book.is_stopped = has_agents
         holders = {*members, *_strangers(status)}
-        # If the job has ended already, there are no members. But the former members may still be
-        # writing the last checkpoint, so they get LET_END too.
-        are_saving = status["ended"]
         for name in self.book.groups():
             # A plain script has no Manager, so it will not end by itself. Agents report a step only
             # for such scripts. A job without replica groups also counts as a plain script.
             is_plain_script = status["agents"]["groups"][name]["step"] is not None or not name
+            # A job that has ended has no members. Its former members may still be writing the last
+            # checkpoint.
+            may_be_saving = status["ended"] and not _holds_no_state(name, status)
             if is_plain_script:
                 order = Order(OrderKind.END, name, STOPPED)
-            elif name in holders or (are_saving and not _holds_no_state(name, status)):
+            elif name in holders or may_be_saving:
                 order = Order(OrderKind.LET_END, name, STOPPED)
             else:
                 order = Order(OrderKind.END, name, STOPPED, _outsider_grace_s(status, grace_s))
@@ -199,9 +202,9 @@ class Orders:
         script never notices that the job is over, and its agent would wait for it forever.
         """
         self._cancel_timers()
-        # A hanging group must not hold up a stop or a drain for longer than `grace_s`. By now
-        # the last members may have used up PATIENT_SHARE of that time, in which they waited to hand
-        # their state over. The timer fires well within the rest.
+        # The job may have ended through a stop or a drain, which must be over within `grace_s`.
+        # With a `grace_s` of 20 s, the last members wait up to 16 s (PATIENT_SHARE) for the hanging
+        # group. Then they leave, and the job ends. The timer fires after 2 of the remaining 4 s.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             grace_left_s / 2, self._end_outsiders, get_status
@@ -225,13 +228,12 @@ def _display_name(name: str) -> str:
 def _outsider_grace_s(status: Status, grace_s: float) -> float | None:
     """Return the time from SIGTERM to SIGKILL for a group outside of the quorum.
 
-    While there is a quorum, its members have the job's state, so this group may be killed. It gets
-    only a share of `grace_s`, so that it is gone before `grace_s` is over.
+    While there is a quorum, its members have the job's state, so this group may be killed.
 
     Without a quorum, as after a restart of the lighthouse, this group may have state to save. The
     result is then None, which lets the agent use its own timeout.
     """
-    return PATIENT_SHARE * grace_s if status["quorum_members"] else None
+    return OUTSIDER_GRACE_SHARE * grace_s if status["quorum_members"] else None
 
 
 def _strangers(status: Status) -> set[str]:

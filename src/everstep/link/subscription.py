@@ -7,9 +7,10 @@
         event = events.next(timeout_s=5.0)    # raises TimeoutError
         async for event in events: ...        # in an event loop
 
-A subscription yields every event once and in order, also across reconnects. A thread of its own
-reads from the lighthouse, and pauses while the consumer is slow. If the lighthouse has discarded
-the next event meanwhile, the consumer gets a `resync` event, which holds the job's present state.
+A subscription yields the events in order and never twice, also across reconnects. A thread of its
+own reads from the lighthouse, and pauses while the consumer is slow. The lighthouse keeps only the
+latest events. In place of discarded events, the consumer gets a `resync` event, which holds the
+job's present state.
 """
 
 import asyncio
@@ -140,11 +141,11 @@ class Subscription:
     async def __aiter__(self) -> AsyncIterator[JobEvent]:
         while True:
             event = await asyncio.to_thread(self._poll)
-            if event is None:
+            if event is None:  # The subscription is over.
                 return
-            # False means that no event has arrived yet.
-            if event:
-                yield event
+            if event is False:  # No event has arrived yet.
+                continue
+            yield event
 
     def _poll(self) -> JobEvent | Literal[False] | None:
         """Return the next event, False if there is none yet, or None if there will be no more."""
@@ -225,7 +226,7 @@ class Subscription:
             if self._closed.is_set():
                 return
             path = f"{urlsplit(url).path}{EVENTS_PATH}?{urlencode(query)}"
-            with request(connection, self._target, "GET", path, "read") as response:
+            with request(connection, self._target, "GET", path, scope="read") as response:
                 check_that_a_lighthouse_answers(response, url)
                 if response.status != http.client.OK:
                     text = response.read(ERROR_TEXT_BYTES_MAX).decode(errors="replace").strip()

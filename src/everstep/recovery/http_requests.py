@@ -2,7 +2,7 @@
 
 A *donor* is a member that sends the state. http_transport.py is its side, and lists the requests.
 The donor offers a *snapshot* of its state, which its *manifest* describes. The tensors' bytes come
-in *chunks*, each followed by its digest.
+in *chunks*, each followed by its digest. The joiner receives them into an `Arrival` (arrival.py).
 
 The threads of a fetch (http_fetch.py) call these functions, which block and take no lock. They
 raise OSError if a new connection may help, and RemoteProtocolError for an answer that no working
@@ -38,19 +38,21 @@ def request_manifest(
     if xxhash.xxh3_64_digest(body[DIGEST_BYTES:]) != body[:DIGEST_BYTES]:
         raise ConnectionError("the manifest arrived damaged")
     manifest_start = DIGEST_BYTES + ID_BYTES
-    return decode(body[manifest_start:], limits), body[DIGEST_BYTES:manifest_start].hex()
+    snapshot_id = body[DIGEST_BYTES:manifest_start].hex()
+    manifest = decode(body[manifest_start:], limits)
+    return manifest, snapshot_id
 
 
 def request_work(
     connection: http.client.HTTPConnection, url: str, snapshot_id: str, work: Work, arrival: Arrival
 ) -> http.client.HTTPResponse:
-    """Ask for the work's chunks or digests, and return the answer with its body still unread.
+    """Ask for the range of chunks in `work`, and return the answer with its body still unread.
 
-    `arrival` knows the chunks' sizes. Raises RecoveryFailed if the snapshot has been withdrawn.
+    With `work.is_check`, only the chunks' digests are asked for. `arrival` knows the chunks' sizes.
+    Raises RecoveryFailed if the snapshot has been withdrawn.
     """
     chunks = work.chunks
     resource = "digests" if work.is_check else "chunks"
-    # A check asks only for each chunk's digest. Other work asks for the bytes too.
     size = len(chunks) * DIGEST_BYTES
     if not work.is_check:
         size += arrival.chunks.size(chunks.start, chunks.stop)

@@ -2,7 +2,8 @@
 
 Its parts are in train/checkpoints/, which also has all code that writes, reads and deletes files.
 The engine calls the methods here through their base class `Checkpoints` (engine/live_state.py),
-which documents them.
+which documents them. When a checkpoint is due, `step_committed` sets `is_asked_for` in the one
+group that writes checkpoints. The engine then calls `save` before the next step.
 
 A *history* is one unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
 """
@@ -164,6 +165,11 @@ class Checkpointer(Checkpoints):
     def begin_history(
         self, lineage: Lineage, own: Callable[[], Mapping[str, object]], *, is_expected: bool
     ) -> tuple[int, dict[str, object]] | None:
+        """Read the checkpoint that a new history begins with. Return its step and state, or None.
+
+        `own` returns the script's current state. With `is_expected`, a checkpoint of `lineage.step`
+        or a later step must exist.
+        """
         started_at = time.monotonic()
         ownership = self._writer_for(lineage.history).ownership
         resumed = resuming.resume(
@@ -267,7 +273,8 @@ class Checkpointer(Checkpoints):
 
     def state_replaced(self, since_due_s: float) -> None:
         self._schedule.take_over(since_due_s)
-        self._step_to_save, self.is_asked_for = None, False
+        self._step_to_save = None
+        self.is_asked_for = False
 
     def is_due(self, step: int) -> bool:
         return self._schedule.is_due(step, self._latest_save)
@@ -284,9 +291,9 @@ class Checkpointer(Checkpoints):
     def save(self, state: Mapping[str, object]) -> None:
         self.is_asked_for = False
         if self._has_save_to_begin:
-            # Rank 0 asks for a new save only after the previous save has completed or failed on
-            # rank 0. Another rank may still be writing its part of the previous save, for example
-            # to storage that hangs. Nobody needs that part any more, so cancel the writing.
+            # This rank may still be writing its part of the previous save, for example to storage
+            # that hangs. Nobody needs that part any more: a new save is due only after the previous
+            # save has completed or failed on rank 0.
             if self._latest_save is not None:
                 self._latest_save.cancel()
             with not_a_hang():

@@ -14,8 +14,8 @@ all keys for each child of a module. With 10,000 children that takes half a minu
 other groups wait for a joiner.
 
 FSDP1's `_handle`, with `uses_sharded_strategy`, `reshard`, `flat_param` and its `_local_shard`: a
-joiner needs the local parts. FSDP1's `state_dict` gathers the whole model on every rank, or
-refuses `use_orig_params`.
+joiner's rank needs only its own shards. FSDP1's `state_dict` is no way to get them: depending on
+its settings, it gathers the whole model on every rank, or refuses `use_orig_params`.
 """
 
 import sys

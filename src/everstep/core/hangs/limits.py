@@ -1,14 +1,17 @@
 """Chooses the time limits after which a rank of this node counts as hung.
 
 There is a limit for each kind of interval: for each *section* (a named part of the script, such as
-"save"), for the time between heartbeats, and for the time outside of sections. A limit has one of
-three sources, in this order of precedence:
+"save"), for the time between heartbeats, and for the time outside of sections. Limits have three
+sources:
 
-1. A script has *calculated* it from its own measurements, with a RankMonitorClient
-   (monitor/client.py). Learning can still raise such a limit, but never lower it.
-2. The user has *given* it, in the agent's settings.
-3. It is *learned*: by default five times the longest interval that a rank remembers (learning.py).
-   A remembered interval decays over time (`decayed`), so a single slow step is forgotten.
+- A *learned* limit is by default five times the longest interval that a rank remembers
+  (learning.py). That memory decays over time (`decayed`), so a single slow step is forgotten.
+- A *given* limit comes from the user, in the agent's settings.
+- A *calculated* limit comes from a script's own measurements, with a RankMonitorClient
+  (monitor/client.py).
+
+If there is a calculated limit, the longer of the calculated and the learned limit applies.
+Otherwise the given limit applies, and without a given limit the learned one.
 """
 
 import dataclasses
@@ -76,8 +79,9 @@ class Limits:
     def limit(self, key: str, is_mixed: bool = False) -> float | None:
         """Return the limit in seconds, or None if there is none.
 
-        `is_mixed` asks for `mixed_floor_s`. It is set for sections that hold arbitrary code, and
-        for a process's first sections of each name, which may be slow (see WARM_UP).
+        With `is_mixed`, a learned limit is at least `mixed_floor_s`. The caller sets it in two
+        cases: the section holds arbitrary code, or the process is still in that section's warm-up
+        (see WARM_UP).
         """
         policy = self._policy
         learned = self._learned.get(key)

@@ -92,7 +92,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     # The number of final units in this attempt. Every rank's script gets them, whatever fails.
     units: int
     evictions: int
-    # The quorum's barrier has ended, and this group holds the state or runs along.
+    # The group has passed the quorum's first collective, and holds the state or runs along.
     is_settled: bool
     # The lighthouse has announced a failure (Notice), and has not granted the next quorum yet.
     is_frozen: bool

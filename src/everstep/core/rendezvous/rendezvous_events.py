@@ -24,7 +24,10 @@ class AdmitNode(msgspec.Struct, frozen=True):
 
 
 class StopSeating(msgspec.Struct, frozen=True):
-    """The operator stops the job, so all nodes are told, and none gets a seat (seats.py)."""
+    """The operator stops the job, so all nodes are told, and none gets a seat.
+
+    Under `--replica-groups auto`, a node's *seat* is the number of its replica group (seats.py).
+    """
 
     why: str
 
