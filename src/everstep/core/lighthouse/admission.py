@@ -310,7 +310,7 @@ class Admission:
         # Bring the member up to date with what has happened while its link was down.
         if state.round is not None and peer.hello.round > state.round.id:
             # A round's id begins with the epoch, which a restarted lighthouse takes from its clock.
-            # If the previous lighthouse's clock was ahead, its rounds may have higher ids than ours.
+            # If the previous lighthouse's clock was ahead, its round ids may be higher than ours.
             # A member that has answered such a round would ignore our open round, so open a new
             # one. Its id is high enough, since `Strangers.judge` has just raised the epoch.
             why = f"{member} knows round {peer.hello.round}"
