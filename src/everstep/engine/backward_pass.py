@@ -56,18 +56,19 @@ class PassEnds:
 
     def _pass_ended(self, on_end: Callable[[], None]) -> None:
         """Handle the end of a pass, or defer that to the pass which encloses it."""
+        # In a nested pass, this is the node of the outer pass that has called `backward()`.
         enclosing_node = enclosing_backward_node()
         if enclosing_node is None:
             # torch's DDP and FSDP have end-of-pass callbacks too. One queued now runs after theirs.
             queue_backward_callback(lambda: self._outermost_pass_ended(on_end))
             return
 
-        # The enclosing node's hook runs within the outer pass, and so can queue a callback there.
-        def after(*_: object) -> None:
+        # A hook on that node runs within the outer pass, so `watch` applies to the outer pass.
+        def watch_outer_pass(*_: object) -> None:
             handle.remove()
             self.watch(on_end)
 
-        handle = enclosing_node.register_hook(after)
+        handle = enclosing_node.register_hook(watch_outer_pass)
 
     def _outermost_pass_ended(self, on_end: Callable[[], None]) -> None:
         self.watched_ids.clear()

@@ -14,7 +14,7 @@ import msgspec
 from everstep.engine.evaluation_buffers import Digests, EvaluationBuffers, differing_keys
 from everstep.engine.evaluation_peers import EvaluationPeers
 
-# Buffers travel in pieces of this size, which a store accepts.
+# Buffers travel through a member's key-value store, in pieces that are small enough for it.
 PIECE_BYTES = 192 << 10
 
 
@@ -80,8 +80,8 @@ class BufferHandover:
         pieces = []
         for start in range(0, size, PIECE_BYTES):
             piece = content[start : start + PIECE_BYTES]
-            received = self._peers.exchange(f"buffers {start}", piece, [peer], self._timeout_s)
-            if not received:
+            answers = self._peers.exchange(f"buffers {start}", piece, [peer], self._timeout_s)
+            if peer not in answers:
                 break
-            pieces.append(received[peer])
+            pieces.append(answers[peer])
         return b"".join(pieces)

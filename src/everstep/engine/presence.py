@@ -158,9 +158,10 @@ class Presence:
         # The other ranks of this replica group, if it has several.
         self.siblings: Siblings | None = None
 
-        # The fetch of another member's state that is under way. An abort of the collectives ends it
-        # too. `_severed` is the newest quorum whose collectives were aborted.
+        # The running fetch of another member's state. An abort of the collectives ends it too.
         self._current_fetch: Fetching | None = None
+        # The newest quorum whose collectives were aborted. A fetch that begins later for that
+        # quorum, or for an older one, is aborted at once.
         self._severed: QuorumId | None = None
 
         # This group's name and incarnation at the last step that it has contributed to. With it,
@@ -262,9 +263,8 @@ class Presence:
         goodbye = None
         with self.changed:
             is_departing = self.replica.is_departing
-        # A group that was asked to leave has not finished the training, even if `error` is None.
-        # Under `Manager.leave_with_script`, `error` is None for such a group: the atexit hook that
-        # gets here cannot see the SystemExit that leaving raises.
+        # A group that was asked to leave has not finished the training. Its script ends with a
+        # SystemExit, but `error` is None if the caller is an atexit hook, which cannot see that.
         if is_departing:
             self.steps_file.depart()
         elif error is None:

@@ -26,7 +26,7 @@ class Digest:
     """A digest of some pieces. Devices compute their share of it in the background."""
 
     def __init__(self, pieces: Iterable[Piece], seed: int) -> None:
-        """Hash the pieces on the host, and start the work on the devices without waiting for it."""
+        """Hash the pieces that are in host memory. Start the checksums of the other pieces."""
         self._hash = xxhash.xxh3_64(seed=seed & _SEED_MASK)
         on_devices: dict[torch.device, list[Tensor]] = {}
         for piece in pieces:
@@ -71,7 +71,7 @@ def sum_of(blocks: Sequence[Tensor]) -> Tensor:
     """Return a checksum of these flat uint8 tensors, as an int64 scalar on their device.
 
     Changing any single 32-bit word changes the checksum. The words are arranged in rows of 1024.
-    Each row sum and each column sum is multiplied by a weight of its own, so a word's position
+    Each row sum and each column sum is multiplied by an odd factor of its own, so a word's position
     matters too. Integer sums are the same on every device, in any order of addition.
     """
     total = torch.zeros((), dtype=torch.int64, device=blocks[0].device)
@@ -80,10 +80,10 @@ def sum_of(blocks: Sequence[Tensor]) -> Tensor:
         # Zeros fill up the last row.
         padding = batch[0].new_zeros(-size % (_COLUMNS * _WORD_BYTES))
         words = torch.cat([*batch, padding]).view(torch.int32).view(-1, _COLUMNS)
-        weights = _checksum_weights(words.device)
-        rows = (words.sum(1, dtype=torch.int64) * weights[: len(words)]).sum()
-        columns = (words.sum(0, dtype=torch.int64) * weights[:_COLUMNS]).sum()
-        # This multiplies each word by (2 * row weight + column weight), which is odd. A word
+        factors = _odd_factors(words.device)
+        rows = (words.sum(1, dtype=torch.int64) * factors[: len(words)]).sum()
+        columns = (words.sum(0, dtype=torch.int64) * factors[:_COLUMNS]).sum()
+        # This multiplies each word by (2 * row factor + column factor), which is odd. A word
         # changes by less than 2**32, and that times an odd number is never a multiple of 2**64.
         # So the change shows even if the sum wraps around.
         batch_sum = rows * 2 + columns
@@ -109,7 +109,7 @@ def in_batches(blocks: Iterable[Tensor], limit: int) -> Iterator[list[Tensor]]:
 
 
 @functools.cache
-def _checksum_weights(device: torch.device) -> Tensor:
+def _odd_factors(device: torch.device) -> Tensor:
     """Return pseudo-random odd numbers, one for each row of a batch, the same on every member."""
     count = BATCH_BYTES // (_COLUMNS * _WORD_BYTES)
     digests = (xxhash.xxh3_64_intdigest(number.to_bytes(4, "little")) for number in range(count))

@@ -163,8 +163,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     def _check_devices(self, manager: Manager) -> None:
         """Raise ConfigError for several devices, unless a process was started for each."""
         count = len(self.parallel_devices)
-        # `announced_ranks` is the size of a replica group. AUTOMATIC means that `everstep run` has
-        # formed the groups itself, and then each process may be a group of its own.
+        # A replica group of one rank shows that no process was started for the other devices.
+        # That does not hold if `everstep run` has formed the groups itself (AUTOMATIC): it may
+        # have made each process a group of its own.
         if (
             count > 1
             and engine_of(manager).announced_ranks == 1
@@ -204,11 +205,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             )
         self._loader = ReplicaGroupLoader(self._manager, dataloader, seed=self._seed)
         if self._checkpoint:
-            fit_loop_state = self._checkpoint["loops"]["fit_loop"]["state_dict"]
-            loader_states = fit_loop_state.get("combined_loader")
-            epochs = self._trainer.fit_loop.epoch_progress.current.processed
-            has_position = bool(loader_states) and is_position(loader_states[0])
-            self._loader.restore_position(loader_states[0] if has_position else {"epoch": epochs})
+            self._loader.restore_position(self._position_in_checkpoint())
             self._checkpoint = {}
         if callable(self._sigterm_handler):
             # Lightning has installed its own handler since `setup`. That one would end each group
@@ -223,6 +220,17 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             self._trainer.progress_bar_callback.enable()
         return self._loader
 
+    def _position_in_checkpoint(self) -> dict[str, Any]:
+        """Return the position in the training data at which the job resumes."""
+        fit_loop_state = self._checkpoint["loops"]["fit_loop"]["state_dict"]
+        loader_states = fit_loop_state.get("combined_loader")
+        epochs = self._trainer.fit_loop.epoch_progress.current.processed
+        if loader_states and is_position(loader_states[0]):
+            position: dict[str, Any] = loader_states[0]
+            return position
+        # A checkpoint that was written without Everstep tells only the epoch.
+        return {"epoch": epochs}
+
     # ---- steps
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:  # noqa: ARG002
@@ -234,7 +242,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._manager is not None
         assert self._module is not None
         # Synchronise the module's buffers between the groups, as DDP does before a forward pass.
-        # DDP skips that after a batch that only accumulates, so `no_sync()` must mark such a batch.
+        # If this batch only accumulates gradients, the call runs under `no_sync()`. The next batch
+        # then skips the synchronisation, as under DDP.
         with self._no_sync_if_accumulating():
             reducer_of(self._module).before_wrapper_is_called()
         # The lighthouse displays `last_step` as the step at which the job will end. 0 means that
@@ -274,9 +283,9 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         engine_of(self._manager).skip_open_step()
         correct_step_count(self._trainer, self._manager.current_step())
         if is_mid_accumulation(self._trainer):
-            # Lightning steps in the middle of an accumulation only at the end of an epoch. But if a
-            # group has died in this step, the epoch goes on with that group's samples. Lightning
-            # then adds the next batch's gradients to the old ones, so clear the old ones here.
+            # Lightning has stepped in the middle of an accumulation, because the epoch was to end.
+            # If a group has died in this step, the epoch goes on with that group's samples.
+            # Lightning would then add the next batch's gradients to the old ones, so clear those.
             self.lightning_module.zero_grad()
         assert self._loader is not None
         update_epoch_length(self._trainer, self._loader)

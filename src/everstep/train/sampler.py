@@ -276,19 +276,18 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _warn_of_validation_loop(self) -> None:
         """Warn once that this sampler seems to be used for validation."""
-        # If the script has no other sampler or loader, this sampler is the one for training.
+        # Warn only if the script has several samplers or loaders. A single one is for training.
         if self._engine.samples.are_several and not self._has_warned_of_validation:
             self._has_warned_of_validation = True
             self._engine.advice.validates_with_sampler()
 
     def _is_epoch_over(self) -> bool:
-        """Return whether the loop's epoch is over. It ends only right after a committed step.
-
-        If it is over, the engine postpones a due checkpoint until after the end-of-epoch code.
-        """
+        """Return whether a step has just committed, and the job is past the loop's epoch."""
         if self._blocks.used:
             return False
         is_job_in_later_epoch = self._progress.epoch > self._loop_epoch
+        # The engine ends the epoch only if the last step has committed. It then postpones a due
+        # checkpoint until after the script's end-of-epoch code.
         return self._engine.try_end_epoch(is_job_in_later_epoch)
 
     def _skip_to(self, epoch: int) -> None:
@@ -414,10 +413,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 self._warn_if_groups_are_absent(decision.contributions)
             self._progress.commit(block_numbers, decision.contributions, share)
         elif self._progress.may_be_last_step(self._epoch_count):
-            # The `contributors` to the last committed step keep their slots, even if one has died.
-            # But `check` refuses the job's last step if it lacks a dead member's blocks, so that
-            # step would abort again and again. Emptying the list frees the slots for the remaining
-            # members. They all empty it here, since they all see the abort.
+            # What may be the job's last step has aborted. Suppose that a member has died. Its slot
+            # stays reserved while it is among the `contributors`, so nobody draws its blocks.
+            # `check` would then refuse every new attempt for lack of those blocks. So free the
+            # slots. All members do that here, since they all see the abort.
             self._progress.contributors = []
         self._blocks.step_decided(self._loop_epoch, is_left_out=decision.is_left_out)
 

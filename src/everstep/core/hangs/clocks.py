@@ -85,6 +85,7 @@ def running_clocks(
     """Return all activities of a rank that have a limit now.
 
     The rank's process began at `spawned_at`, and has been in `view.state` since `state_since`.
+    In state D, the caller resets `state_since` whenever the process has used CPU time (R4).
     """
     clocks: list[Clock] = []
 
@@ -106,6 +107,8 @@ def running_clocks(
         # A section with a timeout of its own, such as a Manager's reduction, gets no learned limit.
         if section.has_own_timeout and limits.is_left_to_learning(section.name):
             continue
+        # A *mixed* section may contain any kind of work. A *cold* section is still warming up: the
+        # process has opened it only a few times. Both get a higher minimum for a learned limit.
         is_hard_to_predict = section.is_mixed or section.is_cold
         limit_s = limits.limit(section.name, is_mixed=is_hard_to_predict)
         add(Mechanism.SECTION, section.since, limit_s, section.name)

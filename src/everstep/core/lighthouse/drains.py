@@ -100,11 +100,11 @@ class Drains:
         """
         state = self._state
         if not state.is_current(member):
-            # A waiting joiner leaves by itself. One that is just entering the quorum asks again.
+            # A joiner that wants to leave needs no proposal, and leaves by itself.
             return []
         if member in state.leaving:
-            # A repeated request is ignored, unless it asks the member to leave without waiting.
-            return [] if successor_wait_s else self._cut_wait_short(now)
+            # A repeated request has an effect only if it asks the member to leave without waiting.
+            return self._cut_wait_short(now) if successor_wait_s == 0 else []
         state.leaving.add(member)
         assert state.current is not None
         is_last = len(state.leaving) >= len(state.current.members)
@@ -112,9 +112,12 @@ class Drains:
             now + successor_wait_s if is_last and successor_wait_s else None
         )
         event = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
-        # The operator asks only once, so the request must be in the journal. `propose` writes the
-        # journal itself. If an open round delays the proposal, the journal is written here.
-        return [event, *(self._proposer.propose(now) or [state.persist()])]
+        # The operator asks only once, so the request must get into the journal.
+        proposal_effects = self._proposer.propose(now)
+        if proposal_effects:
+            # These effects include a write of the journal.
+            return [event, *proposal_effects]
+        return [event, state.persist()]
 
     def _cut_wait_short(self, now: float) -> list[Effect]:
         """End a leaver's wait, because a repeated request asks it to leave without waiting.

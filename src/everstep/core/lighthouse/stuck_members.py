@@ -39,7 +39,7 @@ class StuckMembers:
         return self._roster.send(Probe(), self._progress.ask(now))
 
     def next_deadline(self) -> float | None:
-        """Return when to call `probe`. The lighthouse does not probe during a failure round."""
+        """Return when to call `probe`. During a failure round the caller ignores this time."""
         return self._progress.next_deadline()
 
     def judge(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
@@ -64,6 +64,7 @@ class StuckMembers:
                 state, peer, is_stopped=self._proposer.is_stopped
             )
             if stuck is not None:
+                # The leavers must not wait for this group again when it comes back as a joiner.
                 self._proposer.handover.stop_awaiting_joiners()
         if stuck is None:
             return []
@@ -84,14 +85,15 @@ class StuckMembers:
     def _clear_if_progressing(self, member: MemberId, beat: Heartbeat) -> list[Effect]:
         """Clear the suspicion against a stuck member that makes progress again before the Grant.
 
-        The sign of progress is WAITING: the member has reached a collective or awaits a decision.
-        Leaving it out could lose the job's state, since it may be the only member that has it.
+        That member may be the only one with the job's state, which an eviction would then lose.
         """
         state = self._state
-        is_undecided = (
+        is_about_to_be_evicted = (
             state.round is not None and state.is_current(member) and member in state.stuck
         )
-        if not is_undecided or beat.activity is not Activity.WAITING:
+        # WAITING means that the member has reached a collective, or awaits a decision.
+        has_progressed = beat.activity is Activity.WAITING
+        if not (is_about_to_be_evicted and has_progressed):
             return []
         del state.stuck[member]
         return [

@@ -26,7 +26,7 @@ class Schedule:
 
     @property
     def since_due_s(self) -> float:
-        """The seconds since the last scheduled checkpoint was taken."""
+        """The age of the last scheduled checkpoint in seconds, counted from when it was taken."""
         return time.monotonic() - self._interval_began_at
 
     def take_over(self, since_due_s: float) -> None:
