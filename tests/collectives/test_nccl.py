@@ -377,7 +377,7 @@ def reduce():
     group.allreduce(tensor).wait()
     return tensor.unique().tolist()
 
-with NcclProcessGroup(device, environ=os.environ, even_alone=True) as group:
+with NcclProcessGroup(device, environ=os.environ, uses_nccl_when_alone=True) as group:
     for line in sys.stdin:
         order, seq = line.split()
         began_at = time.monotonic()

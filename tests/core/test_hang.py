@@ -160,4 +160,4 @@ def test_heartbeats_have_the_floor_of_what_may_be_anything() -> None:
     limits.note(0, {HEARTBEAT: Observed(1000, 0.2), "step": Observed(1000, 0.2)})
     assert limits.limit(HEARTBEAT) == 300.0
     assert limits.limit("step") == 1.0
-    assert limits.limit("step", is_mixed=True) == 300.0
+    assert limits.limit("step", is_hard_to_predict=True) == 300.0

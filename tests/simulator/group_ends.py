@@ -74,7 +74,7 @@ class FollowerParty(RankParty):
 
     def hear(self, message: object) -> None:
         if isinstance(message, GroupEnds):
-            if not self.replica.has_everyone_left:
+            if not self.replica.have_all_scripts_ended:
                 self.team.fail(self, message.detail)
             return
         self.feed(message)  # type: ignore[arg-type]

@@ -49,7 +49,7 @@ class GroupRank(Trainer):
     def hear(self, message: Any) -> None: ...
 
     def lose(self, ended: "GroupRank") -> None:
-        if not self.replica.has_everyone_left:
+        if not self.replica.have_all_scripts_ended:
             self.team.fail(self, f"{ended.name} ended")
 
     def kill(self, *, is_noticed: bool = True) -> None:

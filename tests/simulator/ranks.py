@@ -71,7 +71,7 @@ class RankParty(GroupRank):
             self.team.give_up(self)
             return False
         if self._script_has_ended:
-            if replica.has_everyone_left:
+            if replica.have_all_scripts_ended:
                 self.has_left = True
                 self.kill()
             return False

@@ -37,8 +37,8 @@ _log = logging.getLogger(__name__)
 class NcclProcessGroup(RebuiltProcessGroup):
     """The process group for tensors on `device`, this process's own GPU.
 
-    A group of one member needs no NCCL. `even_alone` builds a communicator for it anyway, which is
-    how to try NCCL on one GPU.
+    A group of one member needs no NCCL. `uses_nccl_when_alone` builds a communicator for it anyway,
+    which is how to try NCCL on one GPU.
 
     The constructor raises ConfigError if NCCL cannot work, or would end the process when a peer
     dies. For that check, `environ` has the process's original TORCH_* variables. (The Manager sets
@@ -49,10 +49,14 @@ class NcclProcessGroup(RebuiltProcessGroup):
     """
 
     def __init__(
-        self, device: torch.device, *, environ: Mapping[str, str], even_alone: bool = False
+        self,
+        device: torch.device,
+        *,
+        environ: Mapping[str, str],
+        uses_nccl_when_alone: bool = False,
     ) -> None:
         check_nccl(device, environ)
-        gpu = Gpu(device=device, even_alone=even_alone)
+        gpu = Gpu(device=device, uses_nccl_when_alone=uses_nccl_when_alone)
         super().__init__(lambda membership: NcclGroup(membership, gpu), HELPER_NAME)
         self._device = device
 

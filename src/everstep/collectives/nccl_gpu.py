@@ -58,12 +58,12 @@ def end_on_gpu(work: TorchWork, stream: torch.cuda.Stream) -> Callable[[], bool]
 class Gpu:
     """This process's own GPU, and the functions that use it.
 
-    With `even_alone`, a single member gets a communicator too. Tests without a GPU pass stand-ins
-    for the three functions.
+    With `uses_nccl_when_alone`, a single member gets a communicator too. Tests without a GPU pass
+    stand-ins for the three functions.
     """
 
     device: torch.device
-    even_alone: bool = False
+    uses_nccl_when_alone: bool = False
     new_nccl: Callable[[int, int, float], tuple[TorchNccl, Store]] = backends.new_nccl
     new_stream: Callable[[torch.device], torch.cuda.Stream] = new_stream
     end_of: Callable[[TorchWork, torch.cuda.Stream], Callable[[], bool]] = end_on_gpu

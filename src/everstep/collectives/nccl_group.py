@@ -270,8 +270,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
         """
         me = self.membership
         gpu = self._gpu
-        # A single member needs no NCCL. `even_alone` asks for it anyway, to try NCCL on one GPU.
-        if me.size == 1 and not gpu.even_alone:
+        # A single member needs no NCCL. `uses_nccl_when_alone` asks for it anyway, to try NCCL on
+        # one GPU.
+        if me.size == 1 and not gpu.uses_nccl_when_alone:
             self._nccl = Alone()
             self._is_connected = True
             return

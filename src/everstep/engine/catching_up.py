@@ -272,7 +272,7 @@ class CatchUp:
             # may differ between groups on purpose. So no difference counts as a fault.
             self._update_standing(progress, begun.quorum_id, repairs=())
         else:
-            self._update_standing(progress, begun.quorum_id, pieces.repairs)
+            self._update_standing(progress, begun.quorum_id, pieces.replaced_weights)
 
     def _wait_for_script(
         self, progress: _Progress, quorum_id: QuorumId, lacking: list[str]

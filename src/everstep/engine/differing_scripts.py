@@ -27,13 +27,18 @@ _HOW_TO_KEEP_SCRIPTS_ALIKE = (
 
 
 def agree_to_give_up_optional(
-    presence: Presence, along: RunningAlong, quorum: Quorum, *, is_needed: bool, own_reductions: int
+    presence: Presence,
+    along: RunningAlong,
+    quorum: Quorum,
+    *,
+    is_own_operation_required: bool,
+    own_reductions: int,
 ) -> bool:
     """Return whether all members must turn optional reductions off. This is a collective.
 
-    `is_needed` says that this member's operation in the mismatch is one that the step requires.
-    `own_reductions` counts the reductions that this member's script has started itself in the step,
-    such as by `manager.allreduce`.
+    `is_own_operation_required` says that this member's operation in the mismatch is one that the
+    step requires. `own_reductions` counts the reductions that this member's script has started
+    itself in the step, such as by `manager.allreduce`.
 
     In a quorum without partial members, the first condition below decides. With partial members,
     all three must hold, so that the reductions are turned off only if that helps them to join.
@@ -47,7 +52,7 @@ def agree_to_give_up_optional(
     """
     # A whole member says True, so that the answer depends on the partial members alone.
     has_differed_before = along.has_differed if along.is_partial else True
-    flags = [int(is_needed), int(has_differed_before)]
+    flags = [int(is_own_operation_required), int(has_differed_before)]
     # `extremes(n)` is (n, -n), so that a minimum finds both the lowest and the highest n.
     numbers = [*flags, *extremes(own_reductions)]
     # `least` returns each number's minimum over all members. A flag stays 1 only if all set it.

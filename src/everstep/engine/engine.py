@@ -880,7 +880,7 @@ class Engine:
         return max(1, self._place().replica_groups)
 
     @property
-    def announced_ranks(self) -> int:
+    def ranks_per_group(self) -> int:
         """How many ranks each replica group has."""
         return self._place().group.size
 

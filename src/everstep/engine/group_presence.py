@@ -128,7 +128,7 @@ class RankPresence(Presence):
 
     @property
     def _has_everyone_left(self) -> bool:
-        return isinstance(self._replica, Leader | Follower) and self._replica.has_everyone_left
+        return isinstance(self._replica, Leader | Follower) and self._replica.have_all_scripts_ended
 
     def _leave(self, reason: str) -> None:
         """Wait until every rank has left. Then the leader sends Goodbye for the group."""

@@ -12,8 +12,9 @@ An *attempt* is one try at a step. A *unit* is the reductions whose results the 
 such as those of one backward pass. The *journal* holds the attempt's units (journal.py). A *header*
 is a small reduction that tells every member which samples each has put into the step (header.py).
 
-`presence.process_group` is the process group that connects this rank with the same rank of the other
-replica groups. But `presence.group_rank` and `presence.group_size` are about this replica group.
+`presence.process_group` is the process group that connects this rank with the same rank of the
+other replica groups. But `presence.group_rank` and `presence.group_size` are about this replica
+group.
 
 When a member fails, the thread of the link to the lighthouse aborts the collectives, and the
 machine decides what happens next. No forward or backward pass is repeated, and no result that the
@@ -426,7 +427,7 @@ class Stepper:
             self._presence,
             self.along,
             quorum,
-            is_needed=is_own_operation_required,
+            is_own_operation_required=is_own_operation_required,
             own_reductions=self._attempt.own_reductions,
         ):
             return

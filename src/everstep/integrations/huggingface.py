@@ -362,7 +362,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             return int(args.max_steps)
         samples_per_rank = self._loader.batch_size * args.gradient_accumulation_steps
         group_count = max(1, self.manager.num_participants())
-        ranks_per_group = engine_of(self.manager).announced_ranks
+        ranks_per_group = engine_of(self.manager).ranks_per_group
         samples_per_step: int = samples_per_rank * group_count * ranks_per_group
         samples_left = self._loader.samples_left(args.num_train_epochs)
         return self.manager.current_step() + math.ceil(samples_left / samples_per_step)

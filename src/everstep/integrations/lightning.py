@@ -168,7 +168,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # have made each process a group of its own.
         if (
             count > 1
-            and engine_of(manager).announced_ranks == 1
+            and engine_of(manager).ranks_per_group == 1
             and grouping() is not Grouping.AUTOMATIC
         ):
             command = everstep_command("run", "SCRIPT", nproc_per_node=count)

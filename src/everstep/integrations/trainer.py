@@ -64,7 +64,7 @@ def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
 
 def announced_workers(manager: Manager) -> int:
     """Return how many processes train when all groups are there."""
-    return engine_of(manager).announced_groups * engine_of(manager).announced_ranks
+    return engine_of(manager).announced_groups * engine_of(manager).ranks_per_group
 
 
 def write_on_main(

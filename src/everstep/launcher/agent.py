@@ -414,7 +414,7 @@ class Agent:
         self._workers[group].stop(how, stop_signal)
 
     def _stop_signal_for(self, group: str) -> int:
-        first_signal = self.signals.first_non_notice
+        first_signal = self.signals.first_stop_signal
         if first_signal is not None and group == WORLD and not self._has_manager():
             # Pass on the signal that the agent has received, as torchrun does.
             return first_signal

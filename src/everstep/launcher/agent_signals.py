@@ -37,7 +37,7 @@ class AgentSignals:
         self._non_notice_signals: list[int] = []
 
     @property
-    def first_non_notice(self) -> int | None:
+    def first_stop_signal(self) -> int | None:
         """The first signal that has arrived and was no notice, if there is one."""
         return self._non_notice_signals[0] if self._non_notice_signals else None
 

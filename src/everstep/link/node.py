@@ -157,7 +157,7 @@ class NodeClient:
                 if round_to_host is not None:
                     self._host_store(round_to_host, open_store)
                     continue
-                has_changed = self._wait_for_news()
+                has_changed = self._wait_for_change()
                 # Without a link, LinkClient warns that the lighthouse is missing, which is more
                 # useful.
                 if not has_changed and not has_warned and self.is_open:
@@ -177,7 +177,7 @@ class NodeClient:
             self._changed.acquire()
         self._send(self._machine.hosted(round_, address))
 
-    def _wait_for_news(self) -> bool:
+    def _wait_for_change(self) -> bool:
         """Wait for a change, for WARN_AFTER_S at most. Return whether there was one.
 
         Raises LighthouseUnreachable if the lighthouse has been away for the whole join timeout.

@@ -43,7 +43,7 @@ class SeatClient(NodeClient):
             while (seat := self.seat) is None:
                 self._raise_if_ended_or_refused()
                 self._raise_if_closed()
-                has_news = self._wait_for_news()
+                has_news = self._wait_for_change()
                 if not has_news and not has_warned and self.is_open:
                     has_warned = True
                     log.warning(

@@ -168,7 +168,7 @@ class Pieces(Arrival):
         - `must_fit`: if False, a tensor whose shape differs from ours is no error, and gets new
           memory. A script's state may hold a tensor that grows from step to step, such as a cache.
         - `tracks_changes`: if True, our bytes are compared with the donor's before they are
-          overwritten, to fill `changed` and `repairs`.
+          overwritten, to fill `changed` and `replaced_weights`.
         """
         # Among the fields that come from Arrival:
         # - `expected` is `local_state`.
@@ -195,7 +195,7 @@ class Pieces(Arrival):
         self._dropped: set[int] = set()
         # The addresses of the storages in which a byte has changed.
         self.changed: set[int] = set()
-        self.repairs: list[Repair] = []
+        self.replaced_weights: list[Repair] = []
 
     # ---- what a transport calls
 
@@ -365,7 +365,7 @@ class Pieces(Arrival):
         return Role() if local is None else self._roles.get(local.data_ptr(), Role())
 
     def _compare(self, region: int, local: torch.Tensor, received: torch.Tensor) -> None:
-        """Record in `changed` and `repairs` how a received piece differs from our own bytes."""
+        """Record in `changed` and `replaced_weights` how a received piece differs from ours."""
         # New memory holds nothing of ours to compare with, so it always counts as changed.
         is_new = not self._is_in_place(region)
         if not is_new and torch.equal(local, received):
@@ -375,7 +375,9 @@ class Pieces(Arrival):
         may_be_weight = not self._roles and len(self._regions[region]) > SMALL_BYTES
         if not is_new and (may_be_weight or self._role_of(region).is_weight):
             node = self._tensor_nodes[region][0]
-            self.repairs.append(Repair(node.path, _roundings(local, received, DTYPES[node.dtype])))
+            self.replaced_weights.append(
+                Repair(node.path, _roundings(local, received, DTYPES[node.dtype]))
+            )
 
 
 def _roundings(local: torch.Tensor, received: torch.Tensor, dtype: torch.dtype) -> float:

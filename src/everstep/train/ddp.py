@@ -245,7 +245,7 @@ def _warn_of_ignored_parameters(engine: Engine, module: torch.nn.Module) -> None
     ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
     for name, parameter in module.named_parameters():
         if name in ignored and parameter.requires_grad:
-            if engine.announced_groups > 1 and engine.announced_ranks == 1:
+            if engine.announced_groups > 1 and engine.ranks_per_group == 1:
                 log.warning(_IGNORE_LIST_HAS_NO_EFFECT, name)
             return
 

@@ -110,7 +110,7 @@ def running_clocks(
         # A *mixed* section may contain any kind of work. A *cold* section is still warming up: the
         # process has opened it only a few times. Both get a higher minimum for a learned limit.
         is_hard_to_predict = section.is_mixed or section.is_cold
-        limit_s = limits.limit(section.name, is_mixed=is_hard_to_predict)
+        limit_s = limits.limit(section.name, is_hard_to_predict=is_hard_to_predict)
         add(Mechanism.SECTION, section.since, limit_s, section.name)
     if view.outside_since is not None:
         add(Mechanism.OUTSIDE, view.outside_since, limits.limit(OUTSIDE))

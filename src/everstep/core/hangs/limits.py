@@ -76,12 +76,12 @@ class Limits:
         self._learning: dict[str, LearnedLimit[Hashable]] = {}
         self._learned: dict[str, LearnedLimit[Hashable]] = {}
 
-    def limit(self, key: str, is_mixed: bool = False) -> float | None:
+    def limit(self, key: str, is_hard_to_predict: bool = False) -> float | None:
         """Return the limit in seconds, or None if there is none.
 
-        With `is_mixed`, a learned limit is at least `mixed_floor_s`. The caller sets it in two
-        cases: the section holds arbitrary code, or the process is still in that section's warm-up
-        (see WARM_UP).
+        With `is_hard_to_predict`, a learned limit is at least `mixed_floor_s`. The caller sets it
+        in two cases: the section holds arbitrary code, or the process is still in that section's
+        warm-up (see WARM_UP).
         """
         policy = self._policy
         learned = self._learned.get(key)
@@ -96,7 +96,7 @@ class Limits:
             return policy.given[key]
         if learned is None:
             return None
-        if is_mixed or key in (HEARTBEAT, OUTSIDE):
+        if is_hard_to_predict or key in (HEARTBEAT, OUTSIDE):
             return learned.seconds(policy.safety_factor, policy.mixed_floor_s)
         return learned.seconds(policy.safety_factor, policy.floor_s)
 

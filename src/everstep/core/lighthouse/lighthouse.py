@@ -202,7 +202,7 @@ class LighthouseMachine:
         if has_pause_ended or is_proposal_due:
             out += self._proposer.propose(now)
         out += self._end.end_if_all_left(now)
-        self._strangers.stop_missing_outdated()
+        self._strangers.stop_awaiting_outdated_state()
         out += self._founding.abandon_lost_history()
         out += self._founding.try_found(now)
         if self._state.round is None:
@@ -477,7 +477,7 @@ class LighthouseMachine:
         may_hold_state_outside_quorum = group in state.missed and not state.known_as(group)
         if may_hold_state_outside_quorum:
             return True
-        awaited_groups = way_out.missed_groups(state, now)
+        awaited_groups = way_out.awaited_groups(state, now)
         return group in awaited_groups
 
     def drain_grace_s(self) -> float:

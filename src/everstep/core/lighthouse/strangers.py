@@ -2,8 +2,8 @@
 
 Suppose that the lighthouse restarts with an old copy of its journal, or with none. The groups have
 trained on, and now say Hello with a quorum that it does not know. Evicting them would destroy the
-job's newest state. So a living group that knows more overrules the journal's record (old_record.py).
-This is rule G10 of docs/protocol.md.
+job's newest state. So a living group that knows more overrules the journal's record
+(old_record.py). This is rule G10 of docs/protocol.md.
 
 A process outside the quorum must drop its state only in these cases:
 
@@ -77,7 +77,7 @@ class Strangers:
         self._given_up_unseen: _UnseenState | None = None
         # Whether the operator has told this very lighthouse process to start a new history.
         self._was_told_to_give_up = False
-        # The quorum for which `stop_missing_outdated` has last run.
+        # The quorum for which `stop_awaiting_outdated_state` has last run.
         self._last_checked_quorum: QuorumId | None = None
 
     # ---- a Hello
@@ -237,7 +237,7 @@ class Strangers:
 
     # ---- state that is no longer waited for
 
-    def stop_missing_outdated(self) -> None:
+    def stop_awaiting_outdated_state(self) -> None:
         """Stop waiting for state that the job has moved past. This runs once for each quorum."""
         state = self._state
         quorum_id = state.current.id if state.current is not None else None

@@ -26,7 +26,7 @@ class Rival(msgspec.Struct, frozen=True):
     step: int
 
 
-def missed_groups(state: JobState, now: float) -> dict[str, float]:
+def awaited_groups(state: JobState, now: float) -> dict[str, float]:
     """Return the groups that the job waits for because they may hold its state, and since when."""
     if state.current is None:
         # There is no quorum. `state.missed` also lists the strangers. But a stranger repeats its
@@ -94,11 +94,11 @@ def has_just_begun(state: JobState, now: float) -> bool:
         # A successor follows an earlier lighthouse of the same job. Its epoch is above 1, since
         # each start raises the epoch. If the journal is lost, strangers are the only sign.
         is_successor = state.epoch > 1 or bool(state.strangers)
-        return is_successor and bool(missed_groups(state, now))
+        return is_successor and bool(awaited_groups(state, now))
     # There is a quorum. A member has a return deadline until it connects to this lighthouse.
     if not any(member in state.return_deadlines for member in state.known_members):
         return False
-    is_any_group_missed = bool(missed_groups(state, now))
+    is_any_group_missed = bool(awaited_groups(state, now))
     is_nobody_connected = not state.roster.groups
     return is_any_group_missed or is_nobody_connected
 
@@ -109,7 +109,7 @@ def describe_missed(state: JobState, now: float) -> str:
     While those groups still have time to connect, the text names no command.
     """
     config = state.config
-    missed = missed_groups(state, now)
+    missed = awaited_groups(state, now)
     if not missed:
         return ""
     if has_just_begun(state, now):

@@ -74,7 +74,7 @@ class Follower(ReplicaState):
         self.waiting_for = "the leader of this group"
         # The leader's first View has come.
         self.has_view = False
-        self.has_everyone_left = False
+        self.have_all_scripts_ended = False
         # The group is asked to leave or has left, as the leader says.
         self.is_departing = False
         # How the leader has begun and ended attempts, by their serial numbers. These are dicts
@@ -107,7 +107,7 @@ class Follower(ReplicaState):
                 self._decided[number] = outcome
                 return []
             case AllLeft():
-                self.has_everyone_left = True
+                self.have_all_scripts_ended = True
                 return []
             case GroupEnds():
                 # FollowerPresence acts on this message.

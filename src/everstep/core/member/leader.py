@@ -139,7 +139,7 @@ class Leader(Replica):
     # ---- where the group stands
 
     @property
-    def has_everyone_left(self) -> bool:
+    def have_all_scripts_ended(self) -> bool:
         """Whether the script has ended on every rank.
 
         The inherited `has_left` is about the group's place in the job instead. It can be true while
@@ -177,7 +177,7 @@ class Leader(Replica):
         # Every rank must end with the same quorum, since the quorum decides which group writes the
         # last checkpoint. Once all ranks have left, the followers no longer listen, so a Grant
         # would change the quorum on the leader alone.
-        return super()._may_take_grant and not self.has_everyone_left
+        return super()._may_take_grant and not self.have_all_scripts_ended
 
     # ---- what this rank's training thread calls
 

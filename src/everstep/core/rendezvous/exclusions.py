@@ -61,8 +61,8 @@ class Exclusions:
     def note_loss(self, node: NodeSpec, why: str, now: float) -> None:
         """Count a loss against the node's machine.
 
-        This excludes nothing yet, since the node may only be cut off for a while. The next time that
-        a node on that machine connects, `note_connect` decides whether to exclude the machine.
+        This excludes nothing yet, since the node may only be cut off for a while. The next time
+        that a node on that machine connects, `note_connect` decides whether to exclude the machine.
         """
         losses = self._losses.get(node.machine_name, {})
         recent = {nonce: loss for nonce, loss in losses.items() if now - loss.at < HOUR_S}

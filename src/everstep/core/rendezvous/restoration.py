@@ -2,8 +2,8 @@
 
 A rendezvous writes nothing to disk. Instead each node reports its last *round*, the agreement on
 ranks and a store, in the NodeHello with which it reconnects. A round that is still running is
-*restored*: it is COMPLETE at once, and gains its nodes one by one as they come back. If the round is
-over, its nodes only keep their ranks for the next one.
+*restored*: it is COMPLETE at once, and gains its nodes one by one as they come back. If the round
+is over, its nodes only keep their ranks for the next one.
 
 A `life` is an id that changes when the lighthouse restarts. A round's `life` tells in which run of
 the lighthouse it was formed.

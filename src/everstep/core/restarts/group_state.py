@@ -97,7 +97,7 @@ class GroupState(msgspec.Struct):
     # The group's rendezvous is closed, so there is no next rendezvous round.
     is_closed: bool = False
     # The operator has stopped the job, so the current workers are not started again.
-    is_last_start: bool = False
+    is_job_stopped: bool = False
 
     @property
     def is_in_round(self) -> bool:

@@ -320,8 +320,7 @@ class RestartMachine:
         self, group: GroupState, request: RestartRequested, now: float
     ) -> list[RestartAction]:
         is_ending = group.stage is GroupStage.STOPPING and group.outcome is not None
-        is_job_stopped = group.is_last_start
-        if self._is_draining or is_job_stopped or is_ending:
+        if self._is_draining or group.is_job_stopped or is_ending:
             return []
         self._budget.forgive(group.name)
         # If the group is PAUSING, the tick that follows this event then ends the pause.
@@ -344,7 +343,7 @@ class RestartMachine:
         was_stopping = group.stage is GroupStage.STOPPING
         if request.workers_leave_unsignalled and (group.is_in_round or was_stopping):
             # The workers will leave at a step boundary by themselves, so they get no signal.
-            group.is_last_start = True
+            group.is_job_stopped = True
             return []
         # A node that got its group's number from the lighthouse (launcher/automatic_groups.py)
         # receives the order to stop on two connections. Log it only once.
@@ -368,7 +367,7 @@ class RestartMachine:
         """Restart the workers after a failure if the budget allows it, and give up otherwise."""
         if group.is_closed:
             return self._give_up(group, CODE_FAILED, why, "its rendezvous is closed", now)
-        if group.is_last_start:
+        if group.is_job_stopped:
             return self._give_up(group, CODE_FAILED, why, "no restart: the job is stopped", now)
         ran_s = now - group.started_at
         answer = self._budget.ask(group.name, ran_s, group.steps, group.reached, raised)
@@ -413,7 +412,7 @@ class RestartMachine:
         group.abandon_at = None
         if group.outcome is not None:
             return group.end(group.outcome)
-        if group.is_last_start:
+        if group.is_job_stopped:
             return group.end(SUCCESS)
         if now < group.pause_until:
             group.stage = GroupStage.PAUSING

@@ -40,7 +40,7 @@ def waits(
                 "for_s": round(max(0.0, now - since), 3),
                 "next": advice_for_operator(group),
             }
-            for group, since in way_out.missed_groups(state, now).items()
+            for group, since in way_out.awaited_groups(state, now).items()
         ],
         "strangers": [
             {
