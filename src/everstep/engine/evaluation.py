@@ -111,7 +111,7 @@ class Evaluation:
     def run(
         self, loader: Iterable[Any], measure: Callable[[Any], Any], buffers: EvaluationBuffers
     ) -> torch.Tensor:
-        """Return the sum over all batches. With n members, a share is every n-th batch."""
+        """Return the sum over all batches. With n shares, each has every n-th batch."""
         if iter(loader) is loader:
             raise ConfigError(
                 "evaluate() may have to read batches again: give it a DataLoader or a list, since "

@@ -68,7 +68,7 @@ class Evaluator:
         """Return the sum of `measure(batch)` over all batches, and `is_first_survivor`.
 
         `is_first_survivor` says whether all members before this one were lost during the call. It
-        is None if this group has evaluated alone, or has only received the result.
+        is None for a listener, and if no other group was given a share of the batches.
 
         `copies` connects the ranks of this group, if each holds the whole model. `known_step` is
         the job's last committed step, as far as this group knows. With `runs_modules`, all groups

@@ -96,8 +96,8 @@ def when_last_equal(
     - `last_compared_steps`: when it last found this vote's part of the weights equal.
     - `levelled_steps`: when weights that differed by rounding were last made equal.
     """
-    # Once the weights have been levelled, the members send no more digests of them. From then on,
-    # `last_compared_steps` is out of date.
+    # After a levelling, the members send no digests until an investigation finds the weights equal.
+    # During that time `last_compared_steps` is meaningless, so `levelled_steps` takes precedence.
     equal_at = max(levelled_steps) if max(levelled_steps) >= 0 else max(last_compared_steps)
     if equal_at >= 0:
         return equal_at, f"since a step between {equal_at} and {step}"

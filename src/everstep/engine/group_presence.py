@@ -235,8 +235,8 @@ class LeaderPresence(RankPresence):
 
     def begin_attempt(self) -> Beginning:
         with self.changed:
-            # Followers begin no attempt once they hear that the group has left the job. So the
-            # leader must not begin one either.
+            # If the group has left the job, the followers may know that already. They would not
+            # follow the leader into a new attempt, so the leader must not begin one.
             if self.leader.has_left:
                 raise GroupDrained
             self.run(lambda _: self.leader.begin_attempt())

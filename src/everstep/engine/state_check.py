@@ -60,8 +60,8 @@ def differing_parts(
     `new_parts` are those that the script has registered since it entered the quorum.
     """
     has_replaced_weights = bool(pieces.replaced_weights)
-    # Plain values are compared only while the joiner is behind the donor. Once it keeps up, a value
-    # that differs is assumed to differ on purpose, such as each group's own last loss.
+    # Except in new parts, plain values are compared only while the joiner is behind the donor. Once
+    # it keeps up, a value is assumed to differ on purpose, such as each group's own last loss.
     is_behind = not was_exact or has_replaced_weights
     differing = []
     for name in own_state:

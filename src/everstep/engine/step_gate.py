@@ -78,8 +78,8 @@ class StepGate:
     def note_zero_grad(self, place: tuple[CodeType, int]) -> bool:
         """Return whether a step may begin at this `zero_grad()`, which the line `place` has called.
 
-        A step may begin only at the `zero_grad()` at the top of the loop. That is the line of the
-        script's first `zero_grad()`, provided that this call came before the first step.
+        Only one `zero_grad()` may begin a step: the one at the top of the loop. That is the line of
+        the script's first `zero_grad()`, provided that this call came before the first step.
 
         Any other `zero_grad()` may be in the middle of an iteration. Suppose that a script calls
         `step()`, then `zero_grad()`, and then updates an average of the weights. If the next step
