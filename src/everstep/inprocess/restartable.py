@@ -207,7 +207,7 @@ class _Run:
 
         # The ranks read the server's port from the TCPStore at MASTER_ADDR and MASTER_PORT, which
         # this rank may host. This reference keeps that store alive for slower ranks. It is dropped
-        # in `_find_store`, when an attempt has begun.
+        # in `_find_store`, when an attempt begins in which this rank is not a spare.
         self._launchers_store: object = None
         self._store = AttemptStore()
 

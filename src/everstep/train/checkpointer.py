@@ -3,7 +3,7 @@
 Its parts are in train/checkpoints/, which also has all code that writes, reads and deletes files.
 The engine calls the methods here through their base class `Checkpoints` (engine/live_state.py),
 which documents them. When a checkpoint is due, `step_committed` sets `is_asked_for` in the one
-group that writes checkpoints. The engine then calls `save` before the next step.
+group that writes checkpoints. The engine then calls `save`, normally before the next step.
 
 A *history* is one unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
 """

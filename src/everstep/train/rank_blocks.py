@@ -76,7 +76,8 @@ class RankBlocks:
         slot = groups.index(me) * share.total + share.number
         slots = len(groups) * share.total
         have_slots_changed = (slot, slots) != (self._slot, self._slots)
-        # When a GradScaler skips a step, that step's reduced blocks are left over in `used`.
+        # When a GradScaler skips a step, `step_decided` is not called, so that step's reduced
+        # blocks are left over in `used`.
         # - With the same slots, these blocks commit with the next step.
         # - With changed slots they are drawn again. Otherwise this rank would be ahead of a member
         #   that has just joined.
@@ -189,7 +190,8 @@ class RankBlocks:
 
         `weight` says how many times this rank's gradients count in the average. If the script loops
         over `sampler.steps()`, a step may have several batches, and the weight is their number. In
-        a loop over `sampler.batches()` the weight is 1. A rank without a block has the weight 0.
+        a loop over `sampler.batches()` the weight is 1. If the step has no block for this rank's
+        slot, the weight is 0, and the gradients do not count.
         """
         self._reduced_blocks = len(self.used)
         if not self.used:
