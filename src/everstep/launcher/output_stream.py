@@ -5,7 +5,8 @@ OutputStream for each one that passes through the agent. An OutputStream also ke
 output, which is shown as the worker's *last words* if the worker dies.
 
 A stream with a log file comes through a pipe. A stream for the console alone comes through a
-pseudo-terminal, and its LogFile is /dev/null.
+pseudo-terminal, and its LogFile is /dev/null. If the console is no terminal, such a stream does not
+pass through the agent.
 """
 
 import contextlib
@@ -75,7 +76,7 @@ class OutputStream(threading.Thread):
         super().__init__(name="everstep-logs", daemon=True)
         self._fd = fd
         self._file = file
-        # Where the output goes. This text is printed above the worker's last words.
+        # Where the output goes. `output_tail` (started_worker.py) puts this above the tail.
         self.destination = "the console" if file.path == os.devnull else file.path
         self._console = console
         self._prefix = prefix

@@ -72,8 +72,9 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         if settings.replica_groups:
             log_which_node_is_needed(settings)
             if access.hosted is not None:
-                # The lighthouse is on this node, so its URL may resolve to loopback here. The
-                # workers would then listen on loopback, where other nodes cannot reach them.
+                # The lighthouse, or this agent's door to it, is on this node. So its URL may
+                # resolve to loopback here. The workers would then listen on loopback, where other
+                # nodes cannot reach them.
                 with automatic_groups.leaving_on_signals(settings):
                     lighthouse_url = url_for_named_groups(settings, lighthouse_url, access.hosted)
         code = _run_agent(settings, budget, lighthouse_url, notifier)

@@ -126,7 +126,8 @@ class WorkerLogs:
     `parent` is the folder from `make_log_folder`. `base_rank` is the rank of the first worker.
     `group` is the replica group's name, or "" in a job without replica groups.
 
-    The options, folders and line prefixes name a worker by its *local rank*, its LOCAL_RANK.
+    The options, folders and line prefixes name a worker by its *local rank*. That is its
+    LOCAL_RANK, unless `--virtual-local-rank` sets that variable to 0.
     """
 
     def __init__(

@@ -220,8 +220,8 @@ class Council:
         sender = letter.sender
         if sender.id == self.me.id:
             # This agent has polled itself, under another of its addresses. The search counts this
-            # node already, so the answer must not count again. `note_silent` only marks the address
-            # as tried.
+            # node already, so the answer must not count again. `note_silent` marks the address as
+            # tried, without counting it.
             self.search.note_silent(view.asked_at)
             return []
         if view.is_answer:

@@ -81,7 +81,7 @@ class Limits:
 
         With `is_hard_to_predict`, a learned limit is at least `mixed_floor_s`. The caller sets it
         in two cases: the section holds arbitrary code, or the process is still in that section's
-        warm-up (see WARM_UP).
+        warm-up (see WARM_UP). That floor does not apply if the key has a calculated limit.
         """
         policy = self._policy
         learned = self._learned.get(key)

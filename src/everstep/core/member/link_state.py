@@ -57,8 +57,8 @@ class LinkState:
 
         The lighthouse closes the link. The member keeps its state, and trains on if it can.
 
-        An ordinary Hello does not list the members of the quorum. After this refusal, the next
-        Hello lists them, and the lighthouse may then accept it. So the user is warned only when the
+        An ordinary Hello does not carry the member's whole quorum. After this refusal, the next
+        Hello carries it, and the lighthouse may then accept it. So the user is warned only when the
         same refusal comes twice.
         """
         out: list[Effect] = [replica_log.refused(message)]

@@ -14,7 +14,8 @@ from everstep.core.restarts.budget import BudgetPolicy
 class RestartPolicyName(str, enum.Enum):
     """The policies that say which workers start again when one has failed."""
 
-    # All workers of the job start again, as under torchrun.
+    # All workers of the job start again, as under torchrun. With replica groups, only the groups of
+    # this node do.
     ANY_FAILED = "any-failed"
     # All workers start again, but only once fewer than `min_healthy` nodes are free of failures.
     # The lighthouse signals that by ending the rendezvous round.
@@ -31,7 +32,7 @@ class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
     workers: int
     policy: RestartPolicyName
     budget: BudgetPolicy
-    # Workers have this long from SIGTERM to SIGKILL.
+    # Workers have this long from the signal that asks them to stop, usually SIGTERM, to SIGKILL.
     shutdown_timeout_s: float = 30.0
     # If this is set, it replaces `shutdown_timeout_s` when the node is drained.
     drain_timeout_s: float | None = None

@@ -10,7 +10,7 @@ ENDED. It is FINISHED while only its other nodes are still at work.
 
 The *policy* says which workers start again after a failure:
 
-- ANY_FAILED: all workers of the job.
+- ANY_FAILED: all workers of the job or, with replica groups, those of all groups of this node.
 - GROUP: the workers of the failed replica group.
 - MIN_HEALTHY: none while enough nodes are healthy. The failure is *tolerated*, and the group stays
   RUNNING. Once too few nodes are healthy, the lighthouse ends the round, and all start again.
