@@ -202,7 +202,7 @@ class Orders:
         script never notices that the job is over, and its agent would wait for it forever.
         """
         self._cancel_timers()
-        # The job may have ended through a stop or a drain, which must be over within `grace_s`.
+        # A hanging group must not hold up a stop or a drain for longer than `grace_s`.
         # With a `grace_s` of 20 s, the last members wait up to 16 s (PATIENT_SHARE) for the hanging
         # group. Then they leave, and the job ends. The timer fires after 2 of the remaining 4 s.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s

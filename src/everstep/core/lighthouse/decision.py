@@ -68,7 +68,7 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
         )
     survivors = tuple(m for m in needed if view.reports[m].has_state)
     if not survivors:
-        # If the job's first quorum has committed no step, no training is lost.
+        # If the history's first quorum has committed no step, no training is lost.
         is_unused = view.is_founding and _has_provably_committed_nothing(view.current, view)
         return Lost(is_unused=is_unused)
     # Survivors that have said Goodbye are about to end. A Grant to them alone would evict the

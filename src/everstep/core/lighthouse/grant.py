@@ -5,8 +5,8 @@ there are *survivors*, the members that go on. They become the next quorum, and 
 says what becomes of the interrupted step. Every other member of the old quorum or of a proposal
 is *left out*.
 
-If nobody holds the state and no step has ever committed, there is no Grant. `abandon_founding` then
-closes the round.
+If nobody holds the state and the history has provably committed no step, there is no Grant.
+`abandon_founding` then closes the round.
 """
 
 from everstep.core.lighthouse.decision import contradicting, resolve

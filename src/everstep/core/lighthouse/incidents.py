@@ -84,7 +84,8 @@ class Incidents:
         That is assumed in two cases:
 
         - The member has said Hello to this lighthouse, with the current names of its workers.
-        - The member's agent has been silent since a failover, whose likeliest cause is a dead node.
+        - No agent has reported the member's workers as running since a failover, or only some of
+          them. The likeliest cause of a failover is a dead node.
 
         In any other case, a living agent may have restarted the workers under new names.
         """
@@ -99,7 +100,7 @@ class Incidents:
         )
 
     def link_closed(self, closed: int) -> None:
-        """Report a group's node as lost if its agent's link closes before the agent has reported."""
+        """Report a node as lost if its agent's link closes before that agent has reported."""
         for group, aftermath in self._aftermaths.items():
             if aftermath.agent_link == closed:
                 self._report_node_lost(group)

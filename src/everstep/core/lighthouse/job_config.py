@@ -26,8 +26,9 @@ class JobConfig:
     heartbeat_timeout_s: float = 2.0
     # A member whose link has closed is suspected unless it connects again within this time.
     link_grace_s: float = 0.02
-    # A member that has left on purpose is suspected only after this time. At the end of the
-    # training all members leave at about the same moment, and this delay avoids a failure round.
+    # A member that has left on purpose is suspected only after this time, unless the others notice
+    # sooner that it is gone. At the end of the training all members leave at about the same moment,
+    # and this delay avoids a failure round.
     leave_grace_s: float = 0.2
     # How long a member may keep the others waiting (progress.py). With None the limit is learned.
     stuck_timeout_s: float | None = None

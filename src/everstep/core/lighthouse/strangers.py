@@ -189,7 +189,7 @@ class Strangers:
             start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
         elif branch.history == state.history:
             # A state of the running history is never older than the checkpoint that it began from.
-            return False
+            start_step = _NO_CHECKPOINT
         else:
             start_step = state.start_step
         # If the steps are equal, the process may have made another one since its report. That is

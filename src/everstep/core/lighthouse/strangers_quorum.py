@@ -77,7 +77,7 @@ def quorum_of(state: JobState, branch: Branch) -> Quorum | None:
 
 
 def _explain_wait(state: JobState, now: float, general_reason: str) -> str:
-    """Return a text about the groups in `state.missed`, or `general_reason` if none is missed."""
+    """Return a text about the groups that the job waits for, or else `general_reason`."""
     return way_out.describe_missed(state, now) or general_reason
 
 
