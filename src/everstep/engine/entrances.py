@@ -41,7 +41,15 @@ class _Passage(enum.Enum):
 
 
 class Entrances:
-    """Follows the entrances that one script passes. Only the training thread uses it."""
+    """Follows the entrances that one script passes. Only the training thread uses it.
+
+    An ordinary iteration draws a batch, makes a forward and a backward pass, and steps. The calls
+    then come in this order:
+
+    1. At the draw: `note_entrance`, then `step_begins`.
+    2. At the forward pass: `step_begins` again, then `note_forward`.
+    3. Before the vote: `step_made`.
+    """
 
     def __init__(self) -> None:
         self._passage = _Passage.NOTHING
@@ -99,6 +107,7 @@ class Entrances:
         """Note that the step begins here. A joiner may copy the state now."""
         # `_iteration_lengths` is empty until the script has completed its first iteration.
         expects_entrance = bool(self._loop_has_entrance and self._iteration_lengths)
+        # Any entrance counts here. Whether it was just a prefetch is known only in `step_made`.
         self._began_mid_iteration = expects_entrance and not self._has_passed_entrance
 
     @property
@@ -122,6 +131,8 @@ class Entrances:
 
     def step_made(self) -> None:
         """Count the step that is about to be voted on."""
+        # FORWARD_THEN_ENTRANCE does not count. No forward pass has followed that entrance, so it
+        # was a prefetch.
         began_at_entrance = self._passage is _Passage.ENTERED
         self._passage = _Passage.NOTHING
         self._is_before_first_pass = False

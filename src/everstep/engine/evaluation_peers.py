@@ -31,7 +31,7 @@ _KEY_PREFIX = "evaluation "
 
 
 class EvaluationPeers:
-    """The members of one evaluation, and this rank's way to the same rank of each."""
+    """The members of one evaluation. This rank exchanges values with the same rank of each."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class EvaluationPeers:
         """
         found: dict[int, bytes] = {}
         with contextlib.ExitStack() as stack:
-            all_gathers = {}
+            finish_by_peer: dict[int, Callable[[int, float], list[bytes]]] = {}
             for number in peers:
                 are_both_listeners = self.is_listener and not self._has_share(number)
                 if number == self.own_number or are_both_listeners or self.is_gone(number):
@@ -95,13 +95,13 @@ class EvaluationPeers:
                 # The key includes the rank, since each rank of a group has its own exchange.
                 name = f"{subject} {self._presence.rank_prefix} {first} {second}"
                 own_place = 0 if self.own_number == first else 1
-                all_gathers[number] = self._start_all_gather(
+                finish_by_peer[number] = self._start_all_gather(
                     stack, host=first, name=name, place=own_place, size=2, value=value
                 )
             self._presence.timekeeper.mark(Activity.WAITING)
             stack.callback(self._presence.timekeeper.mark, Activity.COMPUTING)
             deadline = time.monotonic() + timeout_s
-            for number, finish in all_gathers.items():
+            for number, finish in finish_by_peer.items():
                 # Do not wait for a listener: it had time to arrive while this member evaluated.
                 their_deadline = deadline if self._has_share(number) else _PAST_DEADLINE
                 if values := finish(number, their_deadline):

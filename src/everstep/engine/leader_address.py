@@ -67,11 +67,14 @@ class LeaderAddress:
 
     @functools.cached_property
     def _store(self) -> Store:
-        """The torch Store in which the leader publishes its address for the followers."""
+        """The torch Store that holds the leader's entry. This is not the siblings' store."""
         group = self._settings.group
         if group.store is not None:
             timeout = datetime.timedelta(seconds=STORE_TIMEOUT_S)
             if group.hosts_store and group.rank == 0:
+                # With EVERSTEP_GROUP_LEADER, the leader hosts this torch Store in a launcher's
+                # place. That variable is kept only for users of release 0.1.0, so the code is in
+                # compat.
                 return leaders_store(*group.store, timeout)
             # Allow a long time to connect. The store's server may not be up yet, since its process
             # must import torch and query the DNS first.

@@ -10,14 +10,14 @@ it is never one that has just rejoined. Its buffers reach the others in two ways
              broadcast once more. The others store these values, and write them into the module
              later, before a forward pass that cannot broadcast.
 
-A broadcast waits for all ranks of all groups. So these forward passes cannot broadcast:
+A broadcast waits for all ranks of all groups. So these forward passes use the kept values instead:
 
-- a validation, which one group may run alone,
-- a call of the inner module, which bypasses the wrapper,
-- a pass on ranks that hold parts of the model, since pipeline stages run one after another.
+- a validation through the wrapper, since one group may run it alone,
+- a pass on ranks that hold parts of the model, since pipeline stages run one after another,
+- a direct call of the inner module, in a script that has never called the wrapper.
 
-Such a pass uses the kept values, except for buffers that the script has written to since the vote.
-A call of the inner module uses the kept values only if the script has never called the wrapper.
+The kept values never overwrite a buffer that the script has written to since the vote. In a script
+that has called the wrapper, a direct call of the inner module shares nothing, as under torch's DDP.
 
 Buffers thus differ between groups, also in derived models such as an EMA. So they must never be
 compared between groups, and a joiner may take them from any member.
@@ -197,8 +197,12 @@ class SharedBuffers:
     def _write_broadcast(self, snapshot: torch.Tensor) -> None:
         """Write a broadcast's values into the module.
 
-        After a rollout the small buffers are skipped, so that they keep the rollout's changes.
-        Skipping them is safe because the kept values were written into them before the rollout.
+        The small buffers are skipped after a rollout. They go through these stages:
+
+        1. Before the rollout, they get the kept values, which are the first group's.
+        2. The rollout changes them.
+        3. The next training pass broadcasts. Writing its values would undo the rollout's changes.
+
         The other buffers are always written, since `before_vote` may have kept no values for them.
         """
         skipped_places = self._small.places if self._follows_rollout else ()

@@ -3,10 +3,13 @@
 The leader (rank 0) hosts a store, through which the ranks gather small values. A process group for
 tensors is built only when it is needed, which is when the ranks hold copies of a module.
 
-All ranks of a group enter a new quorum together. Suppose that rank 0 waits for rank 1 in `gather`,
-while rank 1 waits for rank 0 to enter the quorum. That is a deadlock. So call `gather` and the
-collectives of `Siblings` only at points where a script could use collectives of its own, and not
-within the Stepper's loop (stepper.py). rank_exchange.py is the exception, and says why it is safe.
+All ranks of a group enter a new quorum together. They do so in the Stepper's loop, `Stepper._drive`
+(stepper.py). Suppose that rank 0 waits for rank 1 in `gather`, while rank 1 waits in that loop for
+rank 0 to enter the quorum. That is a deadlock.
+
+So call `gather` and the collectives of `Siblings` only outside that loop, at points where a script
+could use collectives of its own: in a forward pass, in a backward pass, or after a step's vote, for
+example. rank_exchange.py is the exception, and says why it is safe.
 """
 
 import contextlib

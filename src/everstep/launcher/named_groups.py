@@ -26,12 +26,17 @@ def group_ids(
     """Return the names of this node's replica groups, or () for a job without replica groups.
 
     All nodes of a group must arrive at the same name, and no other group may have that name.
-    `--replica-group-id` takes precedence. Without it, the groups are:
+    `--replica-group-id` takes precedence. Without it, the first case that applies decides:
 
-    - named after the Slurm job, if Slurm has started exactly as many nodes as one group has, and
-      more groups are expected from elsewhere;
-    - else numbered, if this node runs all of the job's groups, or has a number;
-    - else named after the host. That works only for groups of one node.
+    1. No other node can ever join. The groups are numbered from 0.
+    2. Slurm has started exactly one group's nodes, and more groups are expected from elsewhere.
+       The groups are named after the Slurm job.
+    3. Slurm has started at most one group's nodes, and this node runs all of the job's groups.
+       The groups are numbered from 0.
+    4. This node has a number. The groups' numbers follow from it.
+    5. Each group has one node. The groups are named after the host.
+
+    Cases 2 to 4 need a fixed `--nnodes`, not a range. If no case applies, this raises ConfigError.
     """
     count = _groups_on_node(options)
     if count == 0:
@@ -84,7 +89,8 @@ def _is_group_a_slurm_job(options: ParsedOptions, node: NodePlacement, count: in
 def _runs_all_groups_under_slurm(options: ParsedOptions, node: NodePlacement, count: int) -> bool:
     """Return whether this node runs every group, and Slurm has started at most one group's nodes.
 
-    The node's groups are then numbered from 0, whatever the node's own number is.
+    An example is a batch script that calls `everstep run --replica-groups 2` without `srun`. Its
+    node has no number, but runs both groups of the job. So the groups can be called 0 and 1.
     """
     nodes_min, nodes_max = options.nnodes
     is_size_fixed = nodes_min == nodes_max
@@ -141,6 +147,9 @@ def groups_in_total(options: ParsedOptions, meeting: Meeting, groups: int) -> in
 def may_change_group(options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]) -> bool:
     """Return whether this node may move to another replica group that lacks a node.
 
+    The lighthouse moves a node that finds its own group full, or too small to start. It sends the
+    node to a group that has nodes already, unless `groups_to_choose_from` allows empty groups too.
+
     A node may move if its group was derived from its number, and not named explicitly. A node with
     several groups may move only if each group consists of a single node.
     """
@@ -156,6 +165,9 @@ def groups_to_choose_from(
     options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]
 ) -> int:
     """Return how many groups this node may choose from, if it finds its own group full.
+
+    This extends the move of `may_change_group` to groups that have no node yet. The result has no
+    effect on a node that may not move.
 
     Each Kubernetes Job and each Slurm step (one `srun`) numbers its nodes from 0. Suppose that two
     of them start nodes for one job. Then two nodes pick group 0, and another group gets no node. So

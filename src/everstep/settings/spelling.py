@@ -259,7 +259,9 @@ def pairs(text: str, separator: str) -> dict[str, str]:
     # decimal if a digit precedes it, and if all that follows, up to the next comma or the end, is
     # digits and perhaps a unit.
     decimals_and_unit = r"\d+ ?[a-z]*\s*(?:,|$)"
-    parts = re.split(rf"(?<!\d),|,(?!{decimals_and_unit})", unquoted(text))
+    comma_not_after_digit = r"(?<!\d),"
+    comma_not_before_decimals = rf",(?!{decimals_and_unit})"
+    parts = re.split(f"{comma_not_after_digit}|{comma_not_before_decimals}", unquoted(text))
     found: dict[str, str] = {}
     for part in filter(str.strip, parts):
         # Split at the first "=", since a value may contain more of them. If the separator is ":",
