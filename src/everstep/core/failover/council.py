@@ -89,7 +89,8 @@ class Council:
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
         remembered = [address for address in config.remembered if address in self._contacts]
-        # This notes where no council was found, and so decides whether this agent may found one.
+        # The search counts the nodes that are known to have no council. This agent may found a
+        # council only if those nodes outnumber the remembered voters that stay silent.
         self.search = Search(self._contacts, remembered)
         self._enter("", config.me, now)
 
@@ -219,9 +220,9 @@ class Council:
     def _on_view(self, letter: Letter, view: View, now: float) -> list[Post]:
         sender = letter.sender
         if sender.id == self.me.id:
-            # This agent has polled itself, under another of its addresses. The search counts this
-            # node already, so the answer must not count again. `note_silent` marks the address as
-            # tried, without counting it.
+            # This agent has polled itself, under another of its addresses. The search already
+            # counts this node as one without a council, and `note_empty` would count it twice.
+            # So the address is noted as silent, which marks it as tried and adds no such node.
             self.search.note_silent(view.asked_at)
             return []
         if view.is_answer:

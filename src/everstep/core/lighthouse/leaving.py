@@ -43,6 +43,7 @@ def judge_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool)
     (`is_stopped`), nobody needs that state, and the limit applies to the fetch as well.
     """
     newcomer_beat = newcomer.heartbeat
+    # A heartbeat's `steps` counts the steps that this process has committed, not those of the job.
     # Once a process is warmed up, the usual limit for a hang applies to it (progress.py).
     is_warmed_up = newcomer_beat.steps >= STEPS_ENOUGH
     if not state.leaving or is_warmed_up or newcomer_beat.activity is Activity.WAITING:
@@ -52,7 +53,7 @@ def judge_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool)
     limit_s = patience_s(state)
     for leaver in _sampled_leavers(state):
         leaver_beat = leaver.heartbeat
-        # The newcomer is to blame only if the leaver started before it, and so has made more steps.
+        # The newcomer is to blame only if the leaver's process is older, and so has more `steps`.
         # A lead of one step proves nothing, since heartbeats are sent at different moments.
         is_older = leaver_beat.steps > newcomer_beat.steps + 1
         is_waiting = leaver_beat.activity is Activity.WAITING

@@ -46,7 +46,8 @@ class Peer(msgspec.Struct):
     # The group has stepped aside as a partial member, and is not ready to join again.
     # Such a group must not be proposed. Each Hello, Ready and heartbeat updates this flag.
     is_away: bool = False
-    # VouchFor asks the agents whether the peer's workers are alive. These are not confirmed yet.
+    # The workers that their agents have yet to confirm as alive. The lighthouse asks the agents
+    # when the peer falls silent (agents.py).
     unvouched: OrderedSet[str] = msgspec.field(default_factory=OrderedSet)
     # The explanation last sent to a joiner that is kept out for its Everstep release (releases.py).
     kept_out_for: str = ""

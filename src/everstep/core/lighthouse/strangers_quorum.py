@@ -45,11 +45,12 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
         return None, _explain_wait(state, now, members_unheard)
     came_at = min(stranger.came_at for stranger in strangers)
     is_in_record = state.has_issued(branch.lighthouse, branch.newest)
-    # If the record knows the strangers' quorum, other groups may have trained on without them,
-    # saved a checkpoint, and then died. That checkpoint would make the strangers' state obsolete.
-    # A restarted group would bring it as a joiner, so wait a while if no joiner is here yet.
+    # With an intact record, the risk is a newer checkpoint. Other groups may have trained on
+    # without the strangers, saved, and then died. Their checkpoint would make the strangers' state
+    # obsolete. A restarted group would bring it as a joiner, so wait a while if none is here yet.
     if is_in_record and not state.joiners and now < came_at + state.config.join_timeout_s:
         return None, "the lighthouse waits, as a restarted group may bring a later checkpoint"
+    # With a lost record, the risk is a newer state in a living group that has not connected yet.
     if not is_in_record and _may_newer_state_come(state, quorum, now):
         reason = "the lighthouse has lost its record; a group with newer state may yet connect"
         return None, reason
@@ -86,8 +87,9 @@ def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:
 
     Suppose that A and B train, and B is cut off. A goes on, C joins it, and then A dies and the
     record is lost. B connects with the quorum of A and B, and cannot know that C has a newer
-    state. So unless every member of the quorum is here with its state, groups like C get the
-    usual `return_timeout_s` to connect.
+    state. A restarts without state, so it counts as gone, and `_first_absent_group` finds nobody
+    to wait for. So unless every member of the quorum is here with its state, groups like C get
+    the usual `return_timeout_s` to connect.
     """
     if not state.has_lost_quorums or now >= state.began_at + state.config.return_timeout_s:
         return False

@@ -29,14 +29,16 @@ class Beginning(msgspec.Struct, frozen=True):
     attempt_id: AttemptId
     members: tuple[MemberId, ...]
     member: MemberId  # this group
-    # The remaining fields are set only if the quorum has partial members.
+
+    # -- All five fields below keep their defaults unless the quorum has partial members.
     # Each partial member's progress, by quorum rank.
     partial: dict[int, Standing] = {}
     # Maps each partial member's quorum rank to the quorum rank of its donor.
     donors: dict[int, int] = {}
     quorum_id: QuorumId | None = None
-    # This group's quorum rank.
+    # This group's quorum rank, or -1 if the quorum has no partial members.
     rank: int = -1
+    # The ids of the members whose quorum ranks are the keys of `partial`.
     partial_members: tuple[MemberId, ...] = ()
 
     @property

@@ -89,7 +89,9 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     quorum: Quorum | None
     lineage: Lineage | None
     attempt: int
-    # The number of final units in this attempt. Every rank's script gets them, whatever fails.
+    # How many units of this attempt all ranks have reduced. A *unit* is the reductions of one
+    # backward pass, or one reduction that the script issues itself. Every rank's script gets the
+    # results of the counted units, whatever fails afterwards.
     units: int
     evictions: int
     # The group has passed the quorum's first collective, and holds the state or runs along.
@@ -100,6 +102,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     is_in_doubt: bool
     # The group has left, or the leader's script is at its end.
     has_left: bool
+    # The group has left a job that goes on without it, or that others have finished.
     others_stay: bool
     # The vote has shown that weights differ, and every rank must find out whose.
     is_comparing: bool
@@ -108,9 +111,13 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     waiting_for: str
     # The interval of the group's heartbeats, as the lighthouse has set it.
     beat_interval_s: float
+    # The progress of each member that still copies the state (partial.py), by its quorum rank.
     partial: dict[int, Standing] = {}
+    # Copying in pieces has failed, so the other groups must pause while this one fetches the state.
     needs_all_at_once: bool = False
+    # The lighthouse's last answer to the question whose state this group may copy.
     donor: Donor = Donor()
+    # How many such answers have come. The count reveals a new answer that equals the old one.
     donors_named: int = 0
     # The group is asked to leave or has left (Replica.is_departing).
     is_departing: bool = False

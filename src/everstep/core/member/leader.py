@@ -307,7 +307,11 @@ class Leader(Replica):
             case BarrierEnded():
                 # Only the leader's report has `claims`: what each member says about its state.
                 return super().receive(reports[LEADER_RANK], now)
-            case StateRecovered() if self.lineage is None:
+            case StateRecovered():
+                if self.lineage is not None:
+                    # Only a group without a lineage recovers. Drop the report, or this rank would
+                    # be told to load fetched state over the state that it has.
+                    return []
                 # If replica.py accepts the event, it sets the lineage, and every rank must then
                 # load what it has fetched. The followers see the lineage in the next View.
                 out = super().receive(event, now)

@@ -7,7 +7,8 @@ how long it has waited in a collective.
 
 A *section* is a named span of time, such as writing a checkpoint, in which the member does not
 count as stuck. A *stretch* of computing is a time in which the script runs without a collective. It
-lasts from a `mark` of COMPUTING to the next `mark`.
+begins with the activity COMPUTING, and is measured at the next `mark`. If an evaluation begins
+before that `mark`, the stretch is discarded.
 
 The training thread writes without the state machine's lock, and other threads read at any time. So
 values that belong together are kept in a tuple, which is replaced in one assignment.
@@ -193,7 +194,13 @@ class Stopwatch:
 
     @property
     def pace_s(self) -> float:
-        """The script's longest recent stretch of computing, or 0 before its first step."""
+        """The script's longest recent stretch of computing, or 0 before its first step.
+
+        Joiners compare their own first steps with this, to see if they are too slow (partial.py).
+
+        `longest_s` remembers a slow step for long, but is 0 during the warm-up steps.
+        `_recent_longest_s` fills that gap. It gets `_longest_in_step_s` at the end of each step.
+        """
         return max((self.longest_s, *self._recent_longest_s))
 
     @property

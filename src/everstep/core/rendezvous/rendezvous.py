@@ -14,10 +14,12 @@ nodes are connected, have died or have come back, and leaves the rest to its par
     group_exclusions.py           machines that are barred from the job
 
 A *world* is a job without replica groups, whose nodes all meet in one rendezvous, as with torchrun.
-If its script asks for replica groups, the world is *regrouped*: its rendezvous is closed, and each
-node goes on as a replica group of its own. seats.py gives each node a *seat*, which is the number
-of that group. The nodes stay connected, and the rendezvous stays closed as long as they do. So a
-node that comes later and asks to join the world learns at once that it must ask for a seat instead.
+For example, `everstep run --nnodes 4 train.py` starts one world of four nodes. If train.py then
+asks for replica groups, the world is *regrouped*: its rendezvous is closed, and the job goes on as
+four groups of one node each. seats.py gives each node a *seat*, which is the number of its group.
+
+The nodes stay connected to the world's rendezvous, which stays closed as long as they do. So a node
+that comes later and asks to join the world learns at once that it must ask for a seat instead.
 """
 
 import itertools
@@ -146,7 +148,7 @@ class RendezvousMachine:
             self._reopen()
         if self._may_change_rounds:
             out += self._rounds.form(now)
-            out += self._redirect_idle_node(now)
+            out += self._redirect_waiting_node(now)
         if not self._awaits_returns and self._seats is not None:
             out += self._seats.assign(now)
         self._vacancies.set_in_use(self._config.group, not self.is_idle)
@@ -258,6 +260,7 @@ class RendezvousMachine:
             case ExcludeNode(reason):
                 return self._group_exclusions.exclude(node.spec.machine_name, reason)
             case NodeStands(round_, health) if self._round.has(node_id, round_):
+                # The node reports its workers' health: all run, one has failed, or all are done.
                 node.health = health
                 return self._check_round(f"node {node_id} is {health.value}")
             case StoreHosted(round_, address):
@@ -426,17 +429,19 @@ class RendezvousMachine:
         self._closure.note_gone(node_id, now)
         return out
 
-    def _redirect_idle_node(self, now: float) -> list[Effect]:
-        """Update this group's vacancy, and send an idle node to a group that lacks a node.
+    def _redirect_waiting_node(self, now: float) -> list[Effect]:
+        """Update this group's vacancy, and send a waiting node to a group that lacks a node.
 
-        A node is *idle* if it gets into no round here: the round is full, or has too few nodes.
+        Only a node that gets into no round here is sent. Either it is a *spare*, because the round
+        is full, or too few nodes are here to form a round.
         """
         group = self._config.group
         node = self._rounds.idle_node()
         self._vacancies.set_lacking(group, self._rounds.recount_lacking(), now)
         if node is None or node.link is None:
             return []
-        if not self._rounds.recount_lacking():
+        is_spare = not self._rounds.recount_lacking()
+        if is_spare:
             # This group does not need the node, so the node may also go to a group that has no
             # nodes yet. `claim` considers only groups with a vacancy, so give each such group one.
             self._vacancies.open_unused(node.spec.groups_to_choose_from, node.spec.min_nodes, now)

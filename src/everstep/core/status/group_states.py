@@ -26,10 +26,13 @@ def known_states(
 
     `present` has the rows of the connected groups, by name.
     """
-    # These groups are absent, and the job waits for them because they may hold its state.
+    # The job waits for these groups, because they may hold its state. A missed group can be in
+    # `present` too: its process may be stuck or silent while its connection stays open.
     missed = dict.fromkeys(row["group"] for row in job["missed"])
-    # Each loop overrides the loops before it. A group that ends up with None is left out of the
-    # result, and so keeps its state from the events.
+    # These sources set a group's state, and a later source overrides an earlier one:
+    #     for a missed group     `missed`, the strangers
+    #     for any other group    the agents, the strangers, `present`
+    # A group that ends up with None is left out of the result, and keeps its state from the events.
     states: dict[str, GroupState | None] = {}
     for name in missed:
         # If the events show the group as dead, keep that state, which tells more than SILENT.

@@ -1,7 +1,11 @@
-"""The raw status of a job: its quorum, its failure round, and each process with its last recovery.
+"""Builds a part of a job's raw status, and the events about recoveries.
 
-A recovery is a joiner's fetch of the live state from other members, its donors. summary.py
-turns the raw status into what people are shown.
+`overview` returns the entries about the quorum, the failure round, and each process with its last
+recovery. `LighthouseMachine.status` and lighthouse/jobs.py add the other entries. summary.py turns
+the whole raw status into what people are shown.
+
+A recovery is a joiner's fetch of the live state from other members, its donors. `RecoveryBook`
+keeps each member's last recovery for `overview`, and makes the events that report its progress.
 """
 
 from collections.abc import Collection
@@ -176,4 +180,6 @@ def _peer_state(peer: Peer, state: JobState, joiners: Collection[MemberId]) -> s
         return "suspect"
     if state.is_current(peer.member):
         return "leaving" if peer.member in state.leaving else "member"
+    # The process is outside the quorum. A "joiner" is in line to enter it. "waiting" stands for any
+    # other process, such as one that has left or was evicted, and is still connected.
     return "joiner" if peer.member in joiners else "waiting"
