@@ -224,3 +224,17 @@ def test_starting_up_is_no_loss_in_the_goodput():
     job_time = stopwatch.job_time
     assert job_time.goodput(job_time.until) == pytest.approx(1.0)
     assert job_time.disturbed_s == 0
+
+
+def test_a_second_stop_after_the_agents_have_left_keeps_the_job_stopped():
+    orders = Orders(lambda order, links: None)
+    orders.book = book_of("0")
+
+    async def stop():
+        orders.stop(["0"], job(member("0"), agents=orders.book.status(0.0)), 1.0)
+        orders.close()
+
+    asyncio.run(stop())
+    orders.book.gone(0)
+    asyncio.run(stop())
+    assert orders.book.is_stopped

@@ -177,8 +177,8 @@ class Orders:
             self.book.last_stall = stall_of_members(status)
         # The job counts as stopped only if an agent is connected to get the order. The book clears
         # `is_stopped` when the job is started again with new agents.
-        has_agents = bool(self.book.groups())
-        self.book.is_stopped = has_agents
+        if self.book.groups():
+            self.book.is_stopped = True
         holders = {*members, *_strangers(status)}
         for name in self.book.groups():
             # A plain script has no Manager, so it will not end by itself. Agents report a step only
