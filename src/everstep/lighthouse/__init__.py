@@ -8,8 +8,11 @@ client's WebSocket to it, and a *journal* is the stored record from which it res
 - `jobs` passes the messages of replica groups to their job's state machine. `rendezvous` does the
   same for the messages of nodes. `job` runs one such state machine.
 - `journal` stores what must survive a restart in files, and `etcd` stores it in etcd, through
-  `etcd_client`.
+  `etcd_client`. `journal_formats` encodes it.
+- `orders` passes an operator's requests on to the agents. `same_user` recognises requests of the
+  lighthouse's own user.
 - `failover` lets the lighthouse run in any *agent*, which is a node's `everstep run`. `door` is the
   agent's port that forwards to the lighthouse. `council_state` replicates the journal among agents.
-- `event_stream` and `site` show the jobs to programs and to people.
+- `event_stream` and `site` show the jobs to programs and to people. `metrics` serves Prometheus,
+  and `announcer` sends the alarms.
 """
