@@ -153,6 +153,9 @@ def with_lightning(watch: Watch) -> None:
             self.net = Net(watch)
 
         def training_step(self, batch, batch_idx):
+            # This must be asked now. In `on_train_batch_start` the epoch's length does not count a
+            # group that has just come back. After a death in the step, the epoch may be longer.
+            self.makes_step = not self.trainer.fit_loop._should_accumulate()
             return self.net(**batch)["loss"]
 
         def validation_step(self, batch, batch_idx):
@@ -168,8 +171,6 @@ def with_lightning(watch: Watch) -> None:
 
         def on_train_batch_start(self, batch, batch_idx):
             self.rate = self.trainer.optimizers[0].param_groups[0]["lr"]
-            # This must be asked now. After a death in the step, the epoch may have more batches.
-            self.makes_step = not self.trainer.fit_loop._should_accumulate()
 
         def on_train_batch_end(self, outputs, batch, batch_idx):
             if self.makes_step:
