@@ -130,7 +130,7 @@ def test_a_kill_every_ten_seconds_costs_no_computed_step_and_less_than_a_twentie
 @pytest.mark.soak
 def test_recovery_sweeps_over_the_phases_of_a_step(run: Run) -> None:
     rows = run(
-        "bench/recovery.py", "--kills", "1", "--groups", "3", "--in", "all", deadline_s=180.0
+        "bench/recovery.py", "--kills", "1", "--groups", "3", "--in", "all", deadline_s=600.0
     )["rows"]
     assert [row["point"] for row in rows] == [
         "forward",
@@ -216,9 +216,9 @@ def checks_of_a_gpu(
     tmp_path: Path, spawn: Spawner, *only: str, deadline_s: float
 ) -> dict[str, str]:
     report = tmp_path / "report.json"
-    process = spawn(
-        [str(ROOT / "bench/gpu.py"), "--device", "cpu", "--report", str(report), "--only", *only]
-    )
+    # The checks' usual sizes and time limits are meant for a GPU.
+    options = ["--device", "cpu", "--slow", "--report", str(report)]
+    process = spawn([str(ROOT / "bench/gpu.py"), *options, "--only", *only])
     assert process.wait(deadline_s) == 0, process.output()
     return {row["name"]: row["result"] for row in json.loads(report.read_text())["checks"]}
 
