@@ -13,6 +13,7 @@ from everstep.core.lighthouse.lighthouse import (
     LinkMessage,
 )
 from everstep.core.member.replica_events import ReadyToJoin
+from everstep.core.member.replica_state import LISTS_KEPT_MAX
 from everstep.core.messages import Hello, JournalRecord, Refused, Send
 from everstep.core.rendezvous.node_messages import WorkerEnded
 from everstep.core.types import Lineage, RefusalCode
@@ -513,3 +514,11 @@ def test_an_epoch_that_no_vote_could_carry_closes_the_link_and_changes_nothing()
     beyond = msgspec.structs.replace(hello.round, epoch=1 << 40)
     job._feed_lighthouse(LinkMessage(999, msgspec.structs.replace(hello, round=beyond)))
     assert job.status["epoch"] == 1
+
+
+def test_joiners_get_in_though_many_were_proposed_before_a_members_link_blinked():
+    job = Job("a", "b")
+    job.do(*(f"start early{number}" for number in range(LISTS_KEPT_MAX)))
+    job.do("disconnect a", "connect a", "start late")
+    job.train("a", "b")
+    assert job.is_let_in("late")

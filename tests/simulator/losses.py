@@ -6,7 +6,8 @@ state, or has finished with it, or the operator has said so.
 I9: no history is founded while a living process holds trained state, if the lighthouse's record or
 a Hello has named that process.
 
-I10: a joiner is let into a quorum only when the record has that quorum as the current one.
+I10: a joiner is let into a quorum only when the record has that quorum as the current one. And
+no record is written over a newer one.
 
 I11: no Grant lets a group go on from a state that a later quorum has trained further, if a member
 of that quorum has said Hello.
@@ -77,6 +78,7 @@ class LossWatch:
                 case SendToNodes(Fence(worker)):
                     self._check_fence(worker)
                 case Persist(record):
+                    self._check_record(record)
                     self._record = record
                 case Send(Switch(quorum_id)):
                     current = self._record.current if self._record is not None else None
@@ -93,6 +95,11 @@ class LossWatch:
 
     def _name(self, lighthouse: str, members: tuple[MemberId, ...]) -> None:
         self._named |= {(lighthouse, member): None for member in members}
+
+    def _check_record(self, record: JournalRecord) -> None:
+        last = self._record
+        if last is not None and (record.epoch, record.newest) < (last.epoch, last.newest):
+            raise Violation(f"I10 the record of {record.newest} replaces that of {last.newest}")
 
     def _check_giving_way(self, process: "Party") -> None:
         if not self._has_something_to_lose(process):

@@ -4,6 +4,9 @@ import dataclasses
 
 import pytest
 
+from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.member.replica import Replica
+from everstep.core.messages import Persist
 from tests.simulator.budgets import LIGHTHOUSE_POINTS, SENDING_POINTS, Faults, Trigger
 from tests.simulator.lighthouse_node import LighthouseNode
 from tests.simulator.schedules import HASTY, LAN, at
@@ -37,6 +40,68 @@ def test_a_lighthouse_that_is_stopped_for_ten_seconds_evicts_nobody() -> None:
         assert world.run().verdict == "ok"
         events = [log.event for log in world.lighthouse.logs]
         assert not {"round opened", "member failed", "member evicted"} & set(events)
+
+
+class CountsItsOwnPause(LighthouseMachine):
+    """G1c dropped: the deadline of a round passes while the answers wait to be read."""
+
+    def _extend_deadlines_if_paused(self, now):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "evicts_the_living"), [(LighthouseMachine, False), (CountsItsOwnPause, True)]
+)
+def test_a_lighthouse_that_is_stopped_in_a_round_evicts_only_the_dead(
+    lighthouse, evicts_the_living
+):
+    kill = at("VoteEnded", "kill", by="g3", nth=4)
+    stop = Trigger(point="lighthouse:Ready", fault="lighthouse_stop", nth=1, seconds=10.0)
+    for seed in range(4):
+        world = World(
+            seed,
+            groups=4,
+            steps=6,
+            faults=Faults(),
+            triggers=(kill, stop),
+            climate=LAN,
+            lighthouse_type=lighthouse,
+        )
+        assert world.run().verdict == "ok"
+        assert any(process.replica.evictions for process in world.living()) == evicts_the_living
+
+
+class ForgetsItsOwnQuorum(Replica):
+    """Many proposals push the list of its own quorum out of its memory."""
+
+    def _recall(self, quorum_id):
+        return self._known_quorums.get(quorum_id)
+
+
+@pytest.mark.parametrize(("replica", "verdict"), [(Replica, "ok"), (ForgetsItsOwnQuorum, "STUCK")])
+def test_joiners_get_in_after_a_crash_loop_and_a_restart_of_the_lighthouse_within_one_step(
+    replica, verdict
+):
+    outcome = World(3959, groups=7, steps=12, replica_type=replica).run()
+    assert outcome.verdict.startswith(verdict), outcome
+
+
+class WritesAnOlderRecordLast(LighthouseMachine):
+    """After each new record, it writes the one that it would have written before the event."""
+
+    def receive(self, event, now):
+        older = self._state.persist()
+        effects = super().receive(event, now)
+        has_written = any(isinstance(effect, Persist) for effect in effects)
+        return [*effects, older] if has_written else effects
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (WritesAnOlderRecordLast, "I10 the")]
+)
+def test_the_record_of_a_takeover_is_not_replaced_by_an_older_one(lighthouse, verdict):
+    outcome = World(1629, groups=8, steps=12, lighthouse_type=lighthouse).run()
+    assert verdict in outcome.verdict, outcome
 
 
 def test_a_lighthouse_that_lost_its_journal_goes_on_from_the_quorum_of_those_that_train() -> None:

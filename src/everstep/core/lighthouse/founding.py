@@ -52,6 +52,10 @@ class Founding:
     def next_deadline(self) -> float | None:
         return self._deadline if self._state.current is None else None
 
+    def extend_deadline(self, seconds: float) -> None:
+        if self._deadline is not None:
+            self._deadline += seconds
+
     @property
     def why_waiting(self) -> str:
         """What a new history waits for, or "" if none is about to start."""

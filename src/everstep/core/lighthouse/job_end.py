@@ -36,6 +36,10 @@ class JobEnd:
     def next_deadline(self) -> float | None:
         return self._ends_at
 
+    def extend_deadline(self, seconds: float) -> None:
+        if self._ends_at is not None:
+            self._ends_at += seconds
+
     def end_if_all_left(self, now: float) -> list[Effect]:
         """End the job when every member has left, or has failed and not come back."""
         if not self._has_everybody_gone():

@@ -34,6 +34,7 @@ from everstep.core.lighthouse.incidents import Incidents
 from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.job_end import JobEnd
 from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.own_pauses import OwnPauses
 from everstep.core.lighthouse.pace import Pace, Stragglers
 from everstep.core.lighthouse.progress import is_busy_in_script
 from everstep.core.lighthouse.proposals import Proposer
@@ -134,6 +135,7 @@ class LighthouseMachine:
         )
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._founding, self._workers)
+        self._own_pauses = OwnPauses()
         # These four only collect what people are shown of the job.
         self._pace = Pace()
         self._stragglers = Stragglers()
@@ -158,6 +160,7 @@ class LighthouseMachine:
         return [self._state.persist(), Publish(started)]
 
     def receive(self, event: Event, now: float) -> list[Effect]:
+        self._extend_deadlines_if_paused(now)
         out: list[Effect] = []
         match event:
             case LinkMessage(link, message):
@@ -181,6 +184,7 @@ class LighthouseMachine:
 
     def tick(self, now: float) -> list[Effect]:
         """Act on the deadlines that have passed, and on what the last event has made possible."""
+        self._extend_deadlines_if_paused(now)
         out: list[Effect] = []
         for finding in self._detector.expire(now):
             if isinstance(finding, Doubt):
@@ -211,6 +215,14 @@ class LighthouseMachine:
         out += fence_left_out(self._state, self._workers, self._incidents)
         return out + self._incidents.announce_failures()
 
+    def _extend_deadlines_if_paused(self, now: float) -> None:
+        """Give the groups back the time in which the lighthouse could not hear them (rule G1c)."""
+        extension_s = self._own_pauses.extension_s(now)
+        if extension_s:
+            self._state.extend_deadlines(extension_s)
+            self._founding.extend_deadline(extension_s)
+            self._end.extend_deadline(extension_s)
+
     def _on_timeout(self, suspicion: Suspicion[MemberId], now: float) -> list[Effect]:
         """Handle a member whose deadline has passed, using the most certain cause that is known."""
         member = suspicion.member
@@ -240,7 +252,9 @@ class LighthouseMachine:
             self._state.paths.next_deadline(),
             round_.deadline if round_ is not None else self._stuck.next_deadline(),
         ]
-        return min((deadline for deadline in deadlines if deadline is not None), default=None)
+        earliest = min((deadline for deadline in deadlines if deadline is not None), default=None)
+        self._own_pauses.expect_call(earliest)
+        return earliest
 
     # ---- a member's messages
 

@@ -215,6 +215,13 @@ class JobState:
         # The detector adds the heartbeat timeout to the time that it is given.
         self.detector.watch(member, until - self.config.heartbeat_timeout_s)
 
+    def extend_deadlines(self, seconds: float) -> None:
+        """Give the members more time to answer the open round, and to connect again."""
+        if self.round is not None:
+            self.round.deadline += seconds
+        for member in self.return_deadlines:
+            self.return_deadlines[member] += seconds
+
     # ---- who holds which state
 
     @property

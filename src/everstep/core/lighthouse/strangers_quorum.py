@@ -13,7 +13,7 @@ from everstep.core.branches import Branch
 from everstep.core.lighthouse import old_record, way_out
 from everstep.core.lighthouse.eviction import evict_without_event
 from everstep.core.lighthouse.lighthouse_state import JobState, Stranger
-from everstep.core.messages import Effect, Log
+from everstep.core.messages import Effect, Log, Persist
 from everstep.core.types import Quorum
 
 
@@ -135,4 +135,7 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
         timeout_s = config.gone_return_timeout_s if is_gone else config.return_timeout_s
         state.expect_back(member, now + timeout_s)
     fields = {"quorum": str(quorum.id), "members": len(quorum.members), "epoch": state.epoch}
-    return [state.persist(), *out, Log("job taken over", {**fields, "history": state.history})]
+    taken_over = Log("job taken over", {**fields, "history": state.history})
+    # An eviction may have built a record too. That older record must not replace the new one.
+    notices = [effect for effect in out if not isinstance(effect, Persist)]
+    return [state.persist(), *notices, taken_over]

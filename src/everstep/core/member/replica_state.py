@@ -576,17 +576,33 @@ class ReplicaState:
         self.deferred_vote = None
         self.is_settled = False
         self._suspects.clear()
-        self._known_quorums[quorum.id] = quorum
+        self._remember(quorum)
         self._proposals.note_entered(quorum.id)
 
     def _resolve(self, quorum_id: QuorumId, change: MembersChange) -> Quorum | None:
         """Return the quorum that `change` describes, or None if its base is no longer kept."""
-        base = self._known_quorums.get(change.base) if change.base is not None else None
+        base = self._recall(change.base) if change.base is not None else None
         if change.base is not None and base is None:
             return None
         quorum = apply_change(change, quorum_id, base)
-        self._known_quorums[quorum.id] = quorum
+        self._remember(quorum)
         return quorum
+
+    def _remember(self, quorum: Quorum) -> None:
+        """Keep this member list as the newest, even if it has come before."""
+        self._known_quorums.pop(quorum.id, None)
+        self._known_quorums[quorum.id] = quorum
+
+    def _recall(self, quorum_id: QuorumId) -> Quorum | None:
+        """Return the member list of this quorum, or None if it is no longer kept.
+
+        Many proposals during one step push the member's own quorum out of `_known_quorums`. But
+        after each Hello, the lighthouse counts on the member to have the list of that quorum.
+        """
+        if quorum_id in self._known_quorums:
+            return self._known_quorums[quorum_id]
+        is_own = self.quorum is not None and self.quorum.id == quorum_id
+        return self.quorum if is_own else None
 
     def _plan(self, claims: tuple[Claim, ...]) -> RecoveryPlan:
         """Compute the recovery plan. The simulator in the tests overrides this method."""

@@ -25,7 +25,8 @@ that comes later and asks to join the world learns at once that it must ask for 
 import itertools
 import math
 
-from everstep.core.lighthouse.failure_detector import LATENESS_MIN_S, Suspicion
+from everstep.core.lighthouse.failure_detector import Suspicion
+from everstep.core.lighthouse.own_pauses import OwnPauses
 from everstep.core.messages import Cause, Close, Effect, LinkClosed, Log, Publish, SendToNodes
 from everstep.core.rendezvous.closure import Closure
 from everstep.core.rendezvous.contenders import Contenders
@@ -111,9 +112,7 @@ class RendezvousMachine:
         self._closure = Closure(self._roster, config.closed_kept_s)
         # Only a world that was regrouped has seats.
         self._seats: Seats | None = None
-        # The earliest deadline of any node, as `next_deadline` last computed it. A tick that comes
-        # much later shows that the lighthouse's own process was paused.
-        self._wake_at = math.inf
+        self._own_pauses = OwnPauses()
 
     def start(self, now: float) -> list[Effect]:
         self._return_window.open(self._config, now)
@@ -160,7 +159,8 @@ class RendezvousMachine:
             self._round.host_deadline,
             self._return_window.deadline,
         ]
-        self._wake_at = min((at for at in node_deadlines if at is not None), default=math.inf)
+        wake_at = min((at for at in node_deadlines if at is not None), default=None)
+        self._own_pauses.expect_call(wake_at)
         deadlines = [*node_deadlines, self._closure.reopen_at]
         if self._may_change_rounds:
             deadlines.append(self._rounds.next_forming_deadline())
@@ -204,16 +204,8 @@ class RendezvousMachine:
     # ---- deadlines
 
     def _extend_deadlines_if_paused(self, now: float) -> None:
-        """Extend the nodes' deadlines if the lighthouse was paused, and so could read no messages.
-
-        The deadlines move by the time that this tick is late, plus LATENESS_MIN_S to read what has
-        arrived meanwhile. The failure detector does the same for its own deadlines.
-        """
-        lateness = now - self._wake_at
-        if lateness < LATENESS_MIN_S:
-            return
-        self._wake_at = math.inf
-        extension_s = lateness + LATENESS_MIN_S
+        """Extend the nodes' deadlines if the lighthouse was paused, and so could not hear them."""
+        extension_s = self._own_pauses.extension_s(now)
         if self._round.host_deadline is not None:
             self._round.host_deadline += extension_s
         if self._return_window.deadline is not None:
