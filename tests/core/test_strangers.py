@@ -522,3 +522,18 @@ def test_joiners_get_in_though_many_were_proposed_before_a_members_link_blinked(
     job.do("disconnect a", "connect a", "start late")
     job.train("a", "b")
     assert job.is_let_in("late")
+
+
+def test_a_member_that_adopts_a_proposal_which_the_journal_has_lost_is_not_left_to_wait():
+    job = Job("a")
+    without_proposal = job.record
+    job.do("start b", "reduce a", "vote a ok")
+    job.blackout(without_proposal, dead="b")
+    job.do("start b'")
+    job.ask("a")
+    assert job.record.current == without_proposal.current
+    job.do("voted a")
+    member = job.actors["a"].replica
+    assert member.quorum == job.record.current
+    job.train("a")
+    assert member.step == 3

@@ -104,6 +104,21 @@ def test_the_record_of_a_takeover_is_not_replaced_by_an_older_one(lighthouse, ve
     assert verdict in outcome.verdict, outcome
 
 
+class IgnoresALostProposal(LighthouseMachine):
+    """G4 without the round: a member waits in a quorum that the lighthouse does not know."""
+
+    def _is_lost_proposal(self, quorum_id):
+        return False
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (IgnoresALostProposal, "STUCK")]
+)
+def test_the_job_goes_on_when_a_lost_proposal_is_adopted_after_a_takeover(lighthouse, verdict):
+    outcome = World(5727, groups=4, steps=12, lighthouse_type=lighthouse).run()
+    assert outcome.verdict.startswith(verdict), outcome
+
+
 def test_a_lighthouse_that_lost_its_journal_goes_on_from_the_quorum_of_those_that_train() -> None:
     for seed in range(8):
         world = World(seed, groups=3, steps=6, faults=Faults(), climate=LAN)

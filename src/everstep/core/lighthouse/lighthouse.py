@@ -329,6 +329,10 @@ class LighthouseMachine:
     def _on_adopted(self, quorum_id: QuorumId, now: float) -> list[Effect]:
         """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
         state = self._state
+        if self._is_lost_proposal(quorum_id) and state.round is None:
+            # The members would wait for joiners that this lighthouse never sends into that quorum.
+            why = f"quorum {quorum_id} was adopted, whose proposal the journal has lost"
+            return self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         out: list[Effect] = []
         # The call appends its effects to `out`, and returns whether the current quorum has changed.
         if not self._proposer.note_adoption(quorum_id, out):
@@ -343,6 +347,15 @@ class LighthouseMachine:
             cause = state.suspects[dead[0]]
             return out + self._rounds.open_round(dead, cause, "died while joining", now)
         return out + self._proposer.switch_joiners() + self._proposer.propose(now)
+
+    def _is_lost_proposal(self, quorum_id: QuorumId) -> bool:
+        """Return whether an earlier lighthouse has proposed this quorum, and the record lacks it.
+
+        A member keeps its proposals when a lighthouse takes the job over (strangers_quorum.py).
+        """
+        current = self._state.current
+        is_newer = current is not None and quorum_id > current.id
+        return is_newer and quorum_id not in self._state.proposals
 
     def _on_failed(self, peer: Peer, message: Failed, now: float) -> list[Effect]:
         """Note the evidence of a failed collective, and open a round unless one is open."""
