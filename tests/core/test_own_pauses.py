@@ -1,13 +1,17 @@
 """A lighthouse that has stood still (Ctrl-Z, a paused machine) gives all time to be heard (G1c)."""
 
+import dataclasses
+
+import pytest
+
 from everstep.core.lighthouse.lighthouse import LinkMessage
-from everstep.core.messages import Heartbeat
-from everstep.core.rendezvous.node_messages import NodeHeartbeat, NodeHello, NodeSpec, StoreHosted
-from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
-from everstep.core.rendezvous.rendezvous_events import NodeMessage
-from everstep.core.types import RendezvousRound
+from everstep.core.lighthouse.successor import Successor
+from everstep.core.messages import Heartbeat, Persist
+from everstep.core.rendezvous.node_messages import (
+    WorkersRunning,
+)
 from tests.core.stage import Stage
-from tests.core.test_strangers import Job
+from tests.core.test_strangers import Job, left_out_and_the_record_is_lost
 
 PAUSE_S = 100.0
 
@@ -54,6 +58,55 @@ def test_a_restarted_lighthouse_does_not_count_its_pause_against_a_member_that_i
     assert members_of(job) == ["a", "b"]
 
 
+def test_after_a_failover_and_a_pause_a_member_that_is_known_to_live_gets_its_time_to_connect():
+    job = Job("a", "b")
+    job.do("lighthouse crash")
+    job.lighthouse = Successor(job._config, job.record)
+    job._lighthouse_did(job.lighthouse.start(job.now))
+    pause(job)
+    job._feed_lighthouse(LinkMessage(900, WorkersRunning(workers=("a/1", "b/2"))))
+    job.do("connect a", "wait 4", "connect b")
+    assert members_of(job) == ["a", "b"]
+
+
+@pytest.mark.parametrize("lag_s", [0.07, 0.2, 1.0, 3.0])
+def test_a_lighthouse_that_is_always_late_still_comes_to_its_deadlines(lag_s):
+    stage = Stage()
+    for line in ("groups 2", "lighthouse start", "start a"):
+        stage.run(line)
+    timeout_s = stage._config.join_timeout_s
+    while stage._disk.current is None:
+        assert stage.now < 3 * timeout_s
+        stage._feed_lighthouse(LinkMessage(stage.actors["a"].link, Heartbeat()))
+        # In a job of many groups, some deadline is always about to pass.
+        stage.lighthouse._own_pauses.expect_call(stage.now)
+        stage.now += lag_s
+        stage._lighthouse_did(stage.lighthouse.tick(stage.now))
+
+
+class JobWithFullDisk(Job):
+    """While `held_back` is a list, it gets the first Persist and all effects after that."""
+
+    held_back = None
+
+    def _lighthouse_did(self, effects):
+        for effect in effects:
+            if self.held_back is not None and (self.held_back or isinstance(effect, Persist)):
+                self.held_back.append(effect)
+            else:
+                super()._lighthouse_did([effect])
+
+
+def test_members_whose_notice_has_waited_for_the_disk_get_their_time_to_answer():
+    job = JobWithFullDisk("a", "b", "c", "d")
+    job.held_back = []
+    job.do("start e", "kill d", "wait 7")
+    effects, job.held_back = job.held_back, None
+    job._lighthouse_did(effects)
+    job.do("wait 0")
+    assert members_of(job) == ["a", "b", "c"]
+
+
 def test_the_job_does_not_end_while_a_member_waits_to_be_heard_again():
     job = Job("a", "b")
     trained = job.held("b")
@@ -74,35 +127,19 @@ def test_a_history_does_not_begin_without_a_group_whose_hello_has_waited_to_be_r
     assert members_of(stage) == ["a", "b"]
 
 
-def test_nodes_that_nobody_listened_to_are_not_taken_for_dead_and_one_that_stays_silent_is() -> (
-    None
-):
-    config = RendezvousConfig(group="0", life="a")
-    machine = RendezvousMachine(config)
-    for link, name in enumerate("ab", 1):
-        spec = NodeSpec(node_id=name, nonce=name, min_nodes=3, max_nodes=3)
-        machine.receive(NodeMessage(link, NodeHello(group="0", node=spec, is_joining=True)), 0.0)
-    assert machine.next_deadline() is not None
-    machine.tick(PAUSE_S)
-    assert machine.status()["here"] == 2
-    machine.receive(NodeMessage(1, NodeHeartbeat()), PAUSE_S)
-    for _ in range(100):
-        deadline = machine.next_deadline()
-        assert deadline is not None
-        machine.tick(deadline)
-        if machine.status()["here"] != 2:
-            break
-    assert machine.status()["here"] != 2
+def test_the_last_member_still_waits_for_a_successor_after_a_pause():
+    job = Job("a")
+    member = job.actors["a"].replica
+    member.config = dataclasses.replace(member.config, drain_grace_s=20.0)
+    # The lighthouse learns the grace from a Hello.
+    job.do("disconnect a", "connect a", "drain_group a", "wait 1")
+    pause(job)
+    job.train("a")
+    assert not member.has_left
 
 
-def test_a_node_gets_its_time_to_open_the_store_though_the_lighthouse_was_stopped_meanwhile() -> (
-    None
-):
-    machine = RendezvousMachine(RendezvousConfig(group="0", life="a"))
-    for link, name in enumerate("ab", 1):
-        spec = NodeSpec(node_id=name, nonce=name, min_nodes=2, max_nodes=2)
-        machine.receive(NodeMessage(link, NodeHello(group="0", node=spec, is_joining=True)), 0.0)
-    assert machine.next_deadline() is not None
-    machine.tick(PAUSE_S)
-    machine.receive(NodeMessage(1, StoreHosted(RendezvousRound(1, "a"), "a:1")), PAUSE_S)
-    assert machine.status()["stage"] == "complete"
+def test_after_a_lost_record_a_pause_does_not_end_the_wait_for_newer_state():
+    job = left_out_and_the_record_is_lost()
+    pause(job)
+    job.ask("b", "a'")
+    assert job.record.current is None

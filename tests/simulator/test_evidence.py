@@ -1,5 +1,7 @@
 """What shows a suspect's death is never forgotten, so no job waits for ever for the dead (G1b)."""
 
+import dataclasses
+
 import pytest
 
 from everstep.core.lighthouse.failure_rounds import WEAK_EVIDENCE, FailureRounds
@@ -10,7 +12,6 @@ from tests.simulator.process import Process
 from tests.simulator.sabotage import SabotagedLighthouse
 from tests.simulator.test_newcomers import Compiles, Lighthouse
 from tests.simulator.test_outages import Story
-from tests.simulator.world import World
 
 # This seed draws a `min_replicas` of 1.
 SEED = 1
@@ -113,8 +114,18 @@ def test_the_job_goes_on_when_the_last_member_loses_power_after_a_failover():
     ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (TrustsAnAnswerOfTheDead, "I8")]
 )
 def test_a_late_member_is_not_evicted_for_one_that_has_answered_and_died(lighthouse, verdict):
-    """In this schedule the only member that has answered is killed just before the deadline."""
-    outcome = World(627, groups=4, steps=12, runs_along=True, lighthouse_type=lighthouse).run()
+    def plot(story):
+        # The heartbeats of g1 still arrive, but it gets no Notice.
+        story.processes["g1"].stall_link(4.0, up=False)
+        story.processes["g2"].kill()
+        until_logged(story, "round opened")
+        # g0 answers, and its link is seen to close just before the round's deadline.
+        story.delays = dataclasses.replace(story.delays, notice_of_death=(0.0, 0.0))
+        story.wait(story.climate.heartbeat_timeout_s - story.climate.link_grace_s / 2)
+        story.processes["g0"].kill()
+        story.wait(4.0)
+
+    outcome = Story(SEED, plot, groups=3, lighthouse_type=lighthouse).run()
     assert verdict in outcome.verdict, outcome
 
 

@@ -36,12 +36,14 @@ from everstep.net.gate import Gate
 from everstep.net.peer_auth import Badge, NotProven, seal, unseal
 
 MEMBERS_MAX = 4096
-CONNECTIONS_MAX = 4 * MEMBERS_MAX
+# Every rank of every member connects to the same store, all at about the same time.
+CONNECTIONS_MAX = 256 * 1024
 REQUEST_BYTES_MAX = 256 * 1024
 REPLY_BYTES_MAX = 256 * 1024 * 1024
 # The maximum total size of the values in unfinished gatherings.
 HELD_BYTES_MAX = REPLY_BYTES_MAX
-GATHERINGS_MAX = 1024  # open at once
+# This many may be open at once. Each rank of a group gathers with its peers in the other groups.
+GATHERINGS_MAX = 32 * 1024
 # How many failed gatherings the store remembers, so that a late member learns which rank left.
 FAILED_GATHERINGS_KEPT = 256
 CLOSE_TIMEOUT_S = 5.0

@@ -29,6 +29,8 @@ from everstep.core.types import NAMES_MAX, FailureRound, MemberId, OrderedSet, R
 
 # A suspect with one of these causes may be alive, so any later evidence replaces the cause.
 WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)
+# A suspect with one of these causes has merely not been heard, and its link is still open.
+UNHEARD = (Cause.SILENT, Cause.NO_READY)
 # A round never waits for a suspect with one of these causes. LINK_CLOSED is not among them, since a
 # closed link may open again.
 WILL_NOT_RETURN = (*KNOWN_DEAD, Cause.SUPERSEDED)
@@ -228,11 +230,11 @@ class FailureRounds:
         return self._notice(waiting_for, Cause.OUT_OF_STEP, "a round is open")
 
     def _others_if_all_silent(self, member: MemberId) -> list[MemberId]:
-        """Return the other connected members if all members fell silent together, and else [].
+        """Return the other unheard members if `member` ends a silence of all, and else [].
 
-        Such a silence means that the members' network or the lighthouse's has failed. Now that
-        `member` answers again, the others may soon do so too. A joiner's answer shows nothing of
-        that, since the joiner was never silent.
+        Such a silence means that the members' network or the lighthouse's has failed, or that the
+        Notice has waited for the journal's disk. Now that `member` answers, the others may soon do
+        so too. A joiner's answer shows nothing of that, since the joiner was never silent.
         """
         state = self._state
         if state.current is None or not state.is_current(member):
@@ -241,9 +243,10 @@ class FailureRounds:
             # Fast path: every answer gets here, so it must not iterate over the members.
             return []
         staying = [m for m in state.current.member_ids if m not in state.departed]
-        if any(state.suspects.get(m) is not Cause.SILENT for m in staying):
+        if any(m not in state.suspects for m in staying):
             return []
-        return [m for m in staying if m != member and self._roster.is_connected(m)]
+        unheard = [m for m in staying if state.suspects[m] in UNHEARD]
+        return [m for m in unheard if m != member and self._roster.is_connected(m)]
 
     # ---- the decision (G3)
 

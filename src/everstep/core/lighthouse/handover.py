@@ -26,6 +26,11 @@ class Handover:
         waits = (self.successor_deadline, self._joiners_deadline)
         return min((until for until in waits if until is not None), default=None)
 
+    def extend_deadline(self, seconds: float) -> None:
+        """Wait longer for a successor. The wait for joiners must stay within the leavers' grace."""
+        if self.successor_deadline is not None:
+            self.successor_deadline += seconds
+
     def expire(self, now: float) -> None:
         """End the waits whose time is up. If nobody is leaving, allow a new wait for joiners."""
         if self.successor_deadline is not None and now >= self.successor_deadline:

@@ -221,6 +221,7 @@ class LighthouseMachine:
         if extension_s:
             self._state.extend_deadlines(extension_s)
             self._founding.extend_deadline(extension_s)
+            self._proposer.handover.extend_deadline(extension_s)
             self._end.extend_deadline(extension_s)
 
     def _on_timeout(self, suspicion: Suspicion[MemberId], now: float) -> list[Effect]:

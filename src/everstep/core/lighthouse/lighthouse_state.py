@@ -98,6 +98,8 @@ class JobState:
     # The job has had quorums, but this lighthouse has begun without a record of the last one.
     # `begin` sets this.
     has_lost_quorums = False
+    # The groups that are alive are expected to connect by this time. `begin` sets this too.
+    returns_due_at = 0.0
 
     def __init__(
         self, config: JobConfig, record: JournalRecord | None, *, is_journal_damaged: bool = False
@@ -198,8 +200,9 @@ class JobState:
     def begin(self, now: float) -> None:
         """Start waiting for the members and the missed groups in the record to reconnect."""
         self.began_at = now
+        self.returns_due_at = now + self.config.return_timeout_s
         for member in self.known_members:
-            self.expect_back(member, now + self.config.return_timeout_s)
+            self.expect_back(member, self.returns_due_at)
         for name in self._loaded_record.forgotten or ():
             self.note_missed(name, now, branch=None)
         self.has_lost_quorums = self.current is None and (
@@ -219,6 +222,7 @@ class JobState:
         """Give the members more time to answer the open round, and to connect again."""
         if self.round is not None:
             self.round.deadline += seconds
+        self.returns_due_at += seconds
         for member in self.return_deadlines:
             self.return_deadlines[member] += seconds
 

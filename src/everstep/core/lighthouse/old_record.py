@@ -14,7 +14,7 @@ hold state.
 
 from everstep.core.branches import Branch
 from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.messages import Close, Effect, Hello, Log
+from everstep.core.messages import PEERS_NAMED_MAX, Close, Effect, Hello, Log
 from everstep.core.types import FailureRound, QuorumId
 
 
@@ -82,7 +82,11 @@ def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
         return []
     others = (name for name in hello.peers if name != hello.report.member.replica_id)
     are_newly_missed = [state.note_missed(name, now, branch=None) for name in others]
-    return [state.persist()] if any(are_newly_missed) else []
+    # A Hello names only the first members of a large quorum. The others may hold state as well.
+    may_be_more = len(hello.peers) >= PEERS_NAMED_MAX and state.current is None
+    if may_be_more:
+        state.are_holders_unknown = True
+    return [state.persist()] if any(are_newly_missed) or may_be_more else []
 
 
 def advance_ids_past(state: JobState, hello: Hello) -> None:

@@ -9,6 +9,9 @@ import math
 
 from everstep.core.lighthouse.failure_detector import LATENESS_MIN_S
 
+# After a pause, no further one counts for as long as that pause took, or for this long at most.
+COOL_DOWN_MAX_S = 1.0
+
 
 class OwnPauses:
     """Compares the time of each call of a state machine with the time that it has asked for."""
@@ -16,6 +19,7 @@ class OwnPauses:
     def __init__(self) -> None:
         self._wake_at = math.inf
         self._last_called_at = -math.inf
+        self._cool_down_until = -math.inf
 
     def expect_call(self, at: float | None) -> None:
         """Note the machine's next deadline. Without one, a pause harms nobody."""
@@ -27,9 +31,13 @@ class OwnPauses:
         The result includes LATENESS_MIN_S to read the messages that have arrived meanwhile.
         """
         # A pause counts once, even if several calls follow before the overdue deadline is handled.
-        lateness = now - max(self._wake_at, self._last_called_at)
+        paused_at = max(self._wake_at, self._last_called_at)
         self._last_called_at = now
-        if lateness < LATENESS_MIN_S:
+        # An overloaded lighthouse is late for every call. Without the cool-down, its deadlines
+        # would move as fast as its clock, and never pass.
+        if now - paused_at < LATENESS_MIN_S or paused_at < self._cool_down_until:
             return 0.0
+        extension_s = now - paused_at + LATENESS_MIN_S
         self._wake_at = math.inf
-        return lateness + LATENESS_MIN_S
+        self._cool_down_until = now + min(extension_s, COOL_DOWN_MAX_S)
+        return extension_s

@@ -91,7 +91,7 @@ def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:
     to wait for. So unless every member of the quorum is here with its state, groups like C get
     the usual `return_timeout_s` to connect.
     """
-    if not state.has_lost_quorums or now >= state.began_at + state.config.return_timeout_s:
+    if not state.has_lost_quorums or now >= state.returns_due_at:
         return False
     heard = {stranger.hello.report.member for stranger in state.strangers.values()}
     return not heard.issuperset(quorum.member_ids)

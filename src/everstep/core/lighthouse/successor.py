@@ -55,4 +55,4 @@ class Successor(LighthouseMachine):
         # There is no wait to extend if the member has connected, or if its short wait has run out.
         # In the second case the failure detector suspects it, and has stopped watching it.
         if member in state.return_deadlines and self._detector.is_watched(member):
-            state.expect_back(member, state.began_at + self._config.return_timeout_s)
+            state.expect_back(member, state.returns_due_at)

@@ -102,6 +102,12 @@ class Barrier:
         """Return the time at which `verdict` will change unless a node arrives or leaves."""
         return self.last_call_ends_at if self.last_call_ends_at is not None else self.fail_at
 
+    def extend_deadlines(self, seconds: float) -> None:
+        if self.fail_at is not None:
+            self.fail_at += seconds
+        if self.last_call_ends_at is not None:
+            self.last_call_ends_at += seconds
+
     def _drop_deadlines(self) -> None:
         self.fail_at = None
         self.last_call_ends_at = None

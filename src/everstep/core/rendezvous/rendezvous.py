@@ -119,6 +119,7 @@ class RendezvousMachine:
         return []
 
     def receive(self, event: RendezvousEvent, now: float) -> list[Effect]:
+        self._extend_deadlines_if_paused(now)
         out: list[Effect] = []
         if isinstance(event, NodeMessage):
             out += self._on_message(event.link, event.message, now)
@@ -154,19 +155,19 @@ class RendezvousMachine:
         return out + self._rounds.announce_waiting()
 
     def next_deadline(self) -> float | None:
-        node_deadlines = [
+        deadlines = [
             self._roster.detector.next_deadline(),
             self._round.host_deadline,
             self._return_window.deadline,
+            self._closure.reopen_at,
         ]
-        wake_at = min((at for at in node_deadlines if at is not None), default=None)
-        self._own_pauses.expect_call(wake_at)
-        deadlines = [*node_deadlines, self._closure.reopen_at]
         if self._may_change_rounds:
             deadlines.append(self._rounds.next_forming_deadline())
         if not self._awaits_returns and self._seats is not None:
             deadlines.append(self._seats.next_deadline())
-        return min((at for at in deadlines if at is not None), default=None)
+        earliest = min((at for at in deadlines if at is not None), default=None)
+        self._own_pauses.expect_call(earliest)
+        return earliest
 
     @property
     def is_idle(self) -> bool:
@@ -206,10 +207,17 @@ class RendezvousMachine:
     def _extend_deadlines_if_paused(self, now: float) -> None:
         """Extend the nodes' deadlines if the lighthouse was paused, and so could not hear them."""
         extension_s = self._own_pauses.extension_s(now)
+        if not extension_s:
+            return
+        self._rounds.barrier.extend_deadlines(extension_s)
+        if self._seats is not None:
+            self._seats.extend_deadlines(extension_s)
         if self._round.host_deadline is not None:
             self._round.host_deadline += extension_s
         if self._return_window.deadline is not None:
             self._return_window.deadline += extension_s
+        if self._closure.reopen_at is not None:
+            self._closure.reopen_at += extension_s
 
     def _expire_host_deadline(self, now: float) -> list[Effect]:
         """Treat the node that is to host the round's store as dead if it opens none in time."""

@@ -105,6 +105,9 @@ class Seats:
             return []
         return self._assign_preferred(spec) + self._assign_lowest(spec)
 
+    def extend_deadlines(self, seconds: float) -> None:
+        self._barrier.extend_deadlines(seconds)
+
     def next_deadline(self) -> float | None:
         return None if self._initial_groups else self._barrier.next_deadline()
 
