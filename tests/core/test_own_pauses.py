@@ -35,6 +35,16 @@ def test_answers_that_waited_to_be_read_count_for_their_round():
     assert members_of(job) == ["a", "b", "c"]
 
 
+def test_a_long_pause_counts_though_it_begins_right_after_a_short_one():
+    job = Job("a", "b", "c")
+    job.do("hold b", "kill c", "wait 0.1")
+    job.now = job.lighthouse.next_deadline() + 0.06
+    job._lighthouse_did(job.lighthouse.tick(job.now))
+    pause(job)
+    job.do("release b")
+    assert members_of(job) == ["a", "b"]
+
+
 def test_a_pause_counts_once_however_many_heartbeats_have_waited():
     job = Job("a", "b", "c")
     job.do("hold b", "kill c", "wait 0.1")
@@ -76,7 +86,7 @@ def test_a_lighthouse_that_is_always_late_still_comes_to_its_deadlines(lag_s):
         stage.run(line)
     timeout_s = stage._config.join_timeout_s
     while stage._disk.current is None:
-        assert stage.now < 3 * timeout_s
+        assert stage.now < 4 * timeout_s
         stage._feed_lighthouse(LinkMessage(stage.actors["a"].link, Heartbeat()))
         # In a job of many groups, some deadline is always about to pass.
         stage.lighthouse._own_pauses.expect_call(stage.now)

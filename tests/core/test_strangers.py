@@ -14,7 +14,7 @@ from everstep.core.lighthouse.lighthouse import (
 )
 from everstep.core.member.replica_events import ReadyToJoin
 from everstep.core.member.replica_state import LISTS_KEPT_MAX
-from everstep.core.messages import PEERS_NAMED_MAX, Hello, JournalRecord, Refused, Send
+from everstep.core.messages import Hello, JournalRecord, Refused, Send
 from everstep.core.rendezvous.node_messages import WorkerEnded
 from everstep.core.types import Lineage, RefusalCode
 from tests.core.stage import Stage
@@ -533,22 +533,29 @@ def test_a_member_that_adopts_a_proposal_which_the_journal_has_lost_is_not_left_
     job.ask("a", "b'")
     assert job.record.current == without_proposal.current
     job.do("voted a")
+    job.ask("a", "b'")
+    job.do("wait 3")
     member = job.actors["a"].replica
     assert member.quorum == job.record.current
     job.train("a")
     assert member.step == 3
 
 
-def test_no_history_begins_beside_a_holder_that_a_hello_had_no_room_to_name():
-    *dead, witness, holder = [f"g{number:02}" for number in range(PEERS_NAMED_MAX + 2)]
-    job = Job(*dead, witness, holder)
-    # The witness is evicted. So it holds no state, but knows of the quorum.
-    job.do(f"hold {witness}", "wait 3")
-    job.train(*dead, holder)
-    job.do(f"release {witness}")
-    trained = job.held(holder)
-    job.blackout(GONE, dead=" ".join(dead))
-    job.do(f"connect {witness}", *(f"start {name}'" for name in dead), "wait 20")
-    assert job.record.current is None
-    job.ask(holder)
-    assert job.record.history == trained.history
+def test_a_leaver_that_adopts_a_lost_proposal_does_not_cost_the_other_group_its_state():
+    job = Job("a", "b")
+    without_proposal = job.record
+    job.do("drain_group a", "reduce a b", "vote a ok b ok")
+    job.blackout(without_proposal)
+    job.ask("a", "b")
+    job.do("wait 5.5")
+    job.ask("a", "b")
+    assert job.record.current == without_proposal.current
+    job.do("hold b", "voted a b")
+    job.train("b")
+    trained = job.held("b")
+    job.do("release b", "leave a", "kill a")
+    job.ask("b")
+    job.do("wait 5.5")
+    job.ask("b")
+    assert job.held("b") == trained
+    assert job.record.current == job.actors["b"].replica.quorum

@@ -45,8 +45,6 @@ if TYPE_CHECKING:
     from everstep.core.status.events import JobEvent
 
 PROTOCOL_VERSION = 5
-# The maximum number of names in `Hello.peers`.
-PEERS_NAMED_MAX = 16
 
 
 def are_compatible(one: int, other: int) -> bool:

@@ -68,7 +68,7 @@ class Founding:
         if state.current is not None or has_unfinished_history:
             self._deadline = None
             return []
-        # If the journal is lost or damaged, any group may hold state. That is ruled out once every
+        # If the journal could not be read, any group may hold state. That is ruled out once every
         # group of the job has connected without state.
         if state.are_holders_unknown and self._has_everybody_begun_anew():
             state.are_holders_unknown = False
@@ -136,7 +136,7 @@ class Founding:
         if state.strangers:
             return "the lighthouse is learning about the job from the groups that hold its state"
         return (
-            "the lighthouse's journal is lost or damaged, so nobody knows which groups hold the "
+            "the lighthouse's journal could not be read, so nobody knows which groups hold the "
             "job's state. Nothing begins beside them until all groups are here. "
             f"{way_out.how_to_begin_anew(state.config)}"
         )

@@ -22,7 +22,7 @@ All these parts share one JobState (lighthouse_state.py), whose docstring explai
 
 import msgspec
 
-from everstep.core.lighthouse import donors, leaving, way_out
+from everstep.core.lighthouse import donors, leaving, old_record, way_out
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.agents import Agents
 from everstep.core.lighthouse.drains import Drains
@@ -330,10 +330,10 @@ class LighthouseMachine:
     def _on_adopted(self, quorum_id: QuorumId, now: float) -> list[Effect]:
         """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
         state = self._state
-        if self._is_lost_proposal(quorum_id) and state.round is None:
-            # The members would wait for joiners that this lighthouse never sends into that quorum.
-            why = f"quorum {quorum_id} was adopted, whose proposal the journal has lost"
-            return self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
+        if self._is_lost_proposal(quorum_id):
+            # The members say Hello again, and the lighthouse learns their quorum from them.
+            why = f"quorum {quorum_id} was adopted, which the journal never had"
+            return old_record.drop_quorums(state, why, now)
         out: list[Effect] = []
         # The call appends its effects to `out`, and returns whether the current quorum has changed.
         if not self._proposer.note_adoption(quorum_id, out):

@@ -14,7 +14,7 @@ hold state.
 
 from everstep.core.branches import Branch
 from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.messages import PEERS_NAMED_MAX, Close, Effect, Hello, Log
+from everstep.core.messages import Close, Effect, Hello, Log
 from everstep.core.types import FailureRound, QuorumId
 
 
@@ -50,13 +50,12 @@ def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
     return heard_of.has_passed(served.newest)
 
 
-def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
-    """Forget the quorums of a record that this Hello has proved to be outdated.
+def drop_quorums(state: JobState, why: str, now: float) -> list[Effect]:
+    """Forget the quorums of a record that has proved to be outdated.
 
     Their members count as missed, since each of them may hold a later state.
     """
     served = state.served
-    why = f"{hello.report.member} knows quorum {hello.report.newest}, which the journal never had"
     for member in state.known_members:
         state.note_missed(member.replica_id, now, served)
     closing = close_links(state, "the lighthouse's journal is out of date: say Hello again")
@@ -82,11 +81,7 @@ def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
         return []
     others = (name for name in hello.peers if name != hello.report.member.replica_id)
     are_newly_missed = [state.note_missed(name, now, branch=None) for name in others]
-    # A Hello names only the first members of a large quorum. The others may hold state as well.
-    may_be_more = len(hello.peers) >= PEERS_NAMED_MAX and state.current is None
-    if may_be_more:
-        state.are_holders_unknown = True
-    return [state.persist()] if any(are_newly_missed) or may_be_more else []
+    return [state.persist()] if any(are_newly_missed) else []
 
 
 def advance_ids_past(state: JobState, hello: Hello) -> None:

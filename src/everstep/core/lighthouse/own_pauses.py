@@ -9,7 +9,9 @@ import math
 
 from everstep.core.lighthouse.failure_detector import LATENESS_MIN_S
 
-# After a pause, no further one counts for as long as that pause took, or for this long at most.
+# An overloaded lighthouse is late for every call, so its deadlines would move as fast as its clock,
+# and never pass. Therefore the time just after a pause never counts as another pause. That
+# *cool-down* lasts as long as the pause did, and this long at most.
 COOL_DOWN_MAX_S = 1.0
 
 
@@ -31,11 +33,9 @@ class OwnPauses:
         The result includes LATENESS_MIN_S to read the messages that have arrived meanwhile.
         """
         # A pause counts once, even if several calls follow before the overdue deadline is handled.
-        paused_at = max(self._wake_at, self._last_called_at)
+        paused_at = max(self._wake_at, self._last_called_at, self._cool_down_until)
         self._last_called_at = now
-        # An overloaded lighthouse is late for every call. Without the cool-down, its deadlines
-        # would move as fast as its clock, and never pass.
-        if now - paused_at < LATENESS_MIN_S or paused_at < self._cool_down_until:
+        if now - paused_at < LATENESS_MIN_S:
             return 0.0
         extension_s = now - paused_at + LATENESS_MIN_S
         self._wake_at = math.inf

@@ -22,7 +22,6 @@ from everstep.core.member.replica_events import VoteEnded
 from everstep.core.member.stopwatch import Stopwatch
 from everstep.core.member.transitions import Transition, after
 from everstep.core.messages import (
-    PEERS_NAMED_MAX,
     Activity,
     Donor,
     Effect,
@@ -64,6 +63,8 @@ BEATS_MISSED = 4
 THE_LIGHTHOUSE = "the lighthouse"
 # A member keeps this many member lists, so that the lighthouse may send only differences.
 LISTS_KEPT_MAX = 16
+# The maximum number of names in `Hello.peers`.
+PEERS_NAMED_MAX = 16
 
 
 class DroppedAttempt(NamedTuple):
