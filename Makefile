@@ -66,12 +66,11 @@ quick: $(STAMP) ## lint, the core's tests, and one job through a kill: below a m
 quick-tests: $(STAMP)
 	$(PY) -m pytest tests/core 'tests/train/test_kill.py::test_three_groups_lose_one_at_this_point_and_no_computed_step[reduction]'
 
-# Side by side: many tests wait more than they compute. More than two processes would make those late that time things.
 test: $(STAMP) ## lint, and every test but the soak
 	+@$(MAKE) --no-print-directory --keep-going --jobs 2 lint tests-alone
 
 tests-alone: $(STAMP)
-	$(PY) -m pytest -n 2 --dist worksteal
+	$(PY) -m tests.side_by_side
 
 test-extra: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Prometheus, clusters, emulated GPUs
 	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=1800

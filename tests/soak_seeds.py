@@ -1,17 +1,13 @@
-"""The seeds of `make soak`, at the lowest priority.
+"""The seeds of `make soak`.
 
 Replica groups of one rank, and a part as many of what is simpler, or costs more: nodes of a rendezvous, groups with
 agents, outages of the lighthouse's machine, groups of several ranks.
 """
 
-import contextlib
-import os
 import sys
-from pathlib import Path
 
 from tests.simulator.__main__ import main
 
-LOWEST_PRIORITY = 19
 RENDEZVOUS_PART = 5
 AGENTS_PART = 20
 OUTAGES_PART = 20
@@ -19,10 +15,6 @@ RANKED_PART = 60
 
 
 def run(seeds: str, jobs: str) -> int:
-    os.nice(LOWEST_PRIORITY)
-    # this session as a whole, where the kernel shares time among sessions first
-    with contextlib.suppress(OSError):
-        Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY))
     first, last = map(int, seeds.split(":"))
     ranked = ["--groups", "2:5", "--ranks", "2:3", "--steps", "8"]
 

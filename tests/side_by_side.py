@@ -1,0 +1,87 @@
+"""Runs tests with real processes, and the simulator in the time that they spend waiting.
+
+Those tests wait for about a fifth of their time, but a third worker would make them late. The
+simulator's time is virtual, so it can run at the lowest priority, and costs hardly any time of its
+own. `make test` runs this module, and `make soak` uses it (soak.py).
+"""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import IO
+
+LOWEST_PRIORITY = 19
+PYTEST = ("pytest", "-n", "2", "--dist", "worksteal")
+# For soak tests, and for those that get little time at the lowest priority.
+NO_TIME_LIMIT = ("-o", "faulthandler_timeout=0")
+
+
+def run(tests: Sequence[str], simulator: Sequence[str]) -> int:
+    """Run two Python modules with their arguments, and return 0 if both have passed.
+
+    The simulator's output is printed last. Both are ended when this process is interrupted.
+    """
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    # A shell's background job ignores SIGINT, and would hand that on to the two modules.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    began_at = time.monotonic()
+    try:
+        with tempfile.TemporaryFile() as log, _started(simulator, output=log) as background:
+            _lower_priority(background.pid)
+            with _started(tests) as foreground:
+                tests_status = foreground.wait()
+            _say_end("the tests", tests_status, began_at)
+            simulator_status = background.wait()
+            log.seek(0)
+            sys.stdout.write(log.read().decode(errors="replace"))
+            _say_end("the simulator", simulator_status, began_at)
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+    return tests_status or simulator_status
+
+
+@contextlib.contextmanager
+def _started(
+    command: Sequence[str], output: IO[bytes] | None = None
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a module in a session of its own. Ctrl-C does not reach it, so it is passed on here."""
+    # `nohup` is meant for this process, not for the tests.
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    process = subprocess.Popen(
+        [sys.executable, "-m", *command], stdout=output, stderr=output, start_new_session=True
+    )
+    signal.signal(signal.SIGHUP, before)
+    try:
+        yield process
+    finally:
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGINT)
+        process.wait()
+
+
+def _lower_priority(session: int) -> None:
+    os.setpriority(os.PRIO_PGRP, session, LOWEST_PRIORITY)
+    # Many kernels share the time among sessions first, whatever the priority of their processes.
+    with contextlib.suppress(OSError):
+        Path(f"/proc/{session}/autogroup").write_text(str(LOWEST_PRIORITY))
+
+
+def _say_end(what: str, status: int, began_at: float) -> None:
+    minutes = (time.monotonic() - began_at) / 60
+    sys.stdout.write(f"== {what} ended with status {status} after {minutes:.1f} min\n")
+    sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    raise SystemExit(
+        run(
+            tests=(*PYTEST, "--ignore", "tests/simulator"),
+            simulator=(*PYTEST, *NO_TIME_LIMIT, "tests/simulator"),
+        )
+    )
