@@ -71,3 +71,10 @@ def test_the_address_of_a_jobs_page_is_answered_with_what_to_give(key: str) -> N
             es.Manager(lighthouse=page, replica_group_id=0).__enter__()
         with pytest.raises(ConfigError, match="is no lighthouse: check the port, and the path"):
             job_status(target(lighthouse=f"{lighthouse.url}/metrics"))
+
+
+def test_a_mistyped_option_is_answered_with_its_commands_usage_and_the_nearest_option(spawn):
+    process = spawn(["-m", "everstep.cli", "status", "--jsno"])
+    assert process.wait() == 2
+    assert "usage: everstep status" in process.output()
+    assert "unrecognized arguments: --jsno; did you mean --json?" in process.output()

@@ -8,11 +8,13 @@ Each function imports what it needs only when it runs, so that `--help` answers 
 """
 
 import argparse
+import difflib
 import os
 import shutil
 import signal
 import sys
 from argparse import Namespace
+from typing import NoReturn
 
 from everstep import __version__
 from everstep.commands import orders, queries
@@ -69,7 +71,9 @@ def main() -> None:
             raise ConfigError(
                 f"{arguments[0]} is not a command: to run a script, use `{suggestion}`"
             )
-        args = _parser().parse_args(arguments or ["--help"])
+        args, unknown = _parser().parse_known_args(arguments or ["--help"])
+        if unknown:
+            _refuse_unknown(arguments[0], unknown)
         sys.exit(args.command(args))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
@@ -284,6 +288,23 @@ COMMANDS = {
         help_,
     )
 }
+
+
+def _refuse_unknown(command_name: str, unknown: list[str]) -> NoReturn:
+    """Exit with the command's usage, and with the option that the user may have meant."""
+    message = f"unrecognized arguments: {' '.join(unknown)}"
+    if command_name not in COMMANDS:
+        _parser().error(message)
+    _, options = COMMANDS[command_name]
+    known = [flag for flags, _ in options for flag in flags if flag.startswith("--")]
+    nearest = difflib.get_close_matches(unknown[0].partition("=")[0], known, n=1)
+    if nearest:
+        message += f"; did you mean {nearest[0]}?"
+    # argparse would show the usage of `everstep`, which names none of the command's options.
+    parser = argparse.ArgumentParser(prog=f"everstep {command_name}")
+    for flags, kwargs in options:
+        parser.add_argument(*flags, **kwargs)
+    parser.error(message)
 
 
 def _parser() -> argparse.ArgumentParser:
