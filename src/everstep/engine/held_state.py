@@ -63,7 +63,8 @@ class HeldState:
             self._checkpoint_step = None
             with self._presence.timekeeper.section("checkpoint"):
                 self._read_checkpoint(lineage)
-            # To read a checkpoint the ranks exchange values, which marks this thread as COMPUTING.
+            # To read a checkpoint the ranks exchange values, which leaves this thread marked as
+            # COMPUTING. Undo that, since the thread goes on to wait for the other members.
             self._presence.timekeeper.mark(Activity.WAITING)
         self._evictions_at_load = evictions
         if self.is_torn:
@@ -76,6 +77,7 @@ class HeldState:
     def _read_checkpoint(self, lineage: Lineage) -> None:
         # A checkpoint must exist if the history begins at another step than the script's own state.
         is_expected = lineage.step != self._scripts_step
+        # `save` writes nothing. It returns the script's state, which the checkpoint has to fit.
         read = self._state.checkpoints.begin_history(
             lineage, self._state.save, is_expected=is_expected
         )

@@ -1,8 +1,11 @@
 """Writes the checkpoint at the end of a job, if that is this group's task.
 
 `Engine.end` calls this as the group leaves the job. The *writer* is the first of the groups that
-made the last step and are still there. A group writes nothing if others stay in the job, or if it
-is *torn*: a transfer that was broken off has left it with only pieces of the job's state.
+made the last step and are still there. A group writes nothing in these cases:
+
+- It has left on request while the others train on, or was ended because they have finished the job.
+  Both set `others_stay`.
+- It is *torn*: a transfer that was broken off has left it with only pieces of the job's state.
 """
 
 from everstep.engine.live_state import LiveState
@@ -32,8 +35,10 @@ class LastCheckpoint:
     def write_before_leaving(self) -> None:
         """Write the checkpoint early, while this group is still a member of the quorum.
 
-        Use this if groups that have returned after a failure wait for this group to leave. If this
-        group dies while it writes, they still hold the state.
+        Use this if the quorum has groups that have returned after a failure. Their loops may run
+        past the job's end, so they wait in a further step until the older groups have finished and
+        left (core/lighthouse/ending.py). That does not set `others_stay` here. If this group dies
+        while it writes, they still hold the state.
         """
         # A group of several ranks keeps the writer that was chosen at the last step. The quorum may
         # still change, so if its ranks chose again now, they could choose different writers.
@@ -44,6 +49,7 @@ class LastCheckpoint:
 
     def write_after_leaving(self) -> None:
         """Write the checkpoint once this group has left the job."""
+        # The group's view of the quorum no longer changes, so all its ranks choose the same writer.
         self._choose_writer_again()
         self._write()
 
@@ -52,7 +58,8 @@ class LastCheckpoint:
         if self._is_torn:
             return
         is_first = self._main_rank.participating_rank(self._presence) == 0
-        # No new step has committed. This call only passes the choice on.
+        # `checkpoints` learns who writes only through `step_committed`, so this reports the last
+        # step a second time. With `is_due=False` that asks for no periodic save.
         self._live_state.checkpoints.step_committed(self._step, is_due=False, is_first=is_first)
 
     def _write(self) -> None:

@@ -7,7 +7,8 @@ makes the ranks begin and end each attempt together, by the rules in core/restar
 interrupt.py ends a running function. attempt_store.py has the store from which the function makes
 its process groups.
 
-Each rank sends the server `Ready`, gets `Begin`, calls the function, and sends `Finished` or
+Each rank sends the server `Ready`, and gets `Begin`. Rank 0 then sends the store's address in
+`StoreAt`, which the server passes on. Each rank calls the function, and sends `Finished` or
 `Failed`. The server sends `End` to end a failed attempt, and `Over` when no attempt will follow.
 `Over` has an empty `why` if every rank has finished, and otherwise says what went wrong.
 """
@@ -344,11 +345,14 @@ class _Run:
             self._launchers_store = None
             self._store.host(self._meeting.host)
             self._send(StoreAt(joined(self._store.address)))
+        # The server passes `StoreAt` on to all ranks, so rank 0 and the spares get it too. They do
+        # not use it: rank 0 has the store already, and a spare makes no process group.
         store_address = host_and_port(self._receive(StoreAt).address)
         if rank not in (0, SPARE):
             self._launchers_store = None
             self._store.connect(store_address)
-        # The interrupter needs these to break off an `init_process_group` that is still waiting.
+        # The interrupter needs these to break off an `init_process_group` that is still waiting. A
+        # spare has none to break off. Its port is 0, or that of an earlier attempt's store.
         _, store_port = self._store.address
         self._interrupter.connections.store_port = store_port
         self._interrupter.connections.world_size = world_size

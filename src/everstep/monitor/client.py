@@ -211,7 +211,8 @@ class RankMonitorClient:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the calculated timeouts and the intervals seen so far, as plain JSON values."""
-        # An entry with a count of 0 has only slow warm-up intervals (track.py), so it is not saved.
+        # `count` is the number of intervals after the warm-up (track.py). An entry with none has
+        # only slow warm-up intervals, so it is not saved.
         observed = {key: seen for key, seen in self._beats.observed().items() if seen.count}
         return {
             "version": STATE_VERSION,

@@ -11,9 +11,12 @@ job. It sends a manifest of the state's structure, the tensors' bytes in chunks,
                                       410 (for both) the snapshot has been withdrawn
 
 A *snapshot* is the state as it is served, straight from the live tensors (snapshot.py). Each one is
-served under a *key*, a name that donor and joiner both compute. A joiner accepts no chunk without
-its digest. Before the donor changes the tensors, it revokes the snapshot. From then on it sends
-none of that snapshot's digests.
+served under a *key*, a name that donor and joiner both compute, so that the joiner can ask for it.
+A later snapshot may have the same key (engine/lending.py). So each also has a random *id*, which
+keeps a joiner from reading one snapshot's chunks with another's manifest.
+
+A joiner accepts no chunk without its digest. Before the donor changes the tensors, it revokes the
+snapshot. From then on it sends none of that snapshot's digests.
 
 Before the first request both ends prove that they know the job token (net/peer_auth.py), and the
 joiner names one key. The connection can read only that key's snapshot. After that, the digests

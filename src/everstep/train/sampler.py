@@ -261,10 +261,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _accept_batch(self) -> bool:
         """Return whether the script gets the batch that the loader has just delivered."""
         if not self._engine.samples.have_drawn:
-            # The script may have reduced a tensor of its own after the previous step, such as a
-            # loss for its log. That has opened a step, which is aborted here.
+            # No sampler or loader has given out a batch for this step yet. But the script may have
+            # reduced a tensor of its own since the previous step, such as a loss for its log. That
+            # has opened a step, which is aborted here. The aborted step has no samples to lose, and
+            # the script keeps the reduction's result.
             self._engine.skip_open_step()
-        is_epoch_over = self._is_epoch_over()
+        is_epoch_over = self._try_end_epoch()
         if not is_epoch_over:
             self._engine.start_step()
         if not self._blocks.accept(self._loop_epoch, is_epoch_over=is_epoch_over):
@@ -281,13 +283,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._has_warned_of_validation = True
             self._engine.advice.validates_with_sampler()
 
-    def _is_epoch_over(self) -> bool:
-        """Return whether a step has just committed, and the job is past the loop's epoch."""
+    def _try_end_epoch(self) -> bool:
+        """End the loop's epoch if a step has just committed, and the job is past that epoch.
+
+        Return whether it has ended. The only effect is that a due checkpoint is postponed until
+        after the script's end-of-epoch code, so the call may be repeated.
+        """
         if self._blocks.used:
             return False
         is_job_in_later_epoch = self._progress.epoch > self._loop_epoch
-        # The engine ends the epoch only if the last step has committed. It then postpones a due
-        # checkpoint until after the script's end-of-epoch code.
+        # The engine checks that the last step has committed.
         return self._engine.try_end_epoch(is_job_in_later_epoch)
 
     def _skip_to(self, epoch: int) -> None:
@@ -299,12 +304,14 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def __iter__(self) -> Iterator[list[int]]:
         """Yield batches of indices to the DataLoader, until the epoch's samples are drawn."""
+        # A loader fetches ahead. If the members change meanwhile, a fetched batch may become
+        # another member's. Only `batches()` and `steps()` drop such a batch.
         if not self._is_iterating:
             raise ConfigError(
                 "iterate over sampler.batches(loader): the loader itself may fetch for other "
                 "members"
             )
-        while not self._is_epoch_over():
+        while not self._try_end_epoch():
             self._engine.start_step()
             self._skip_to(self._loop_epoch)
             block = self._blocks.prefetch(self._loop_epoch)
@@ -413,10 +420,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 self._warn_if_groups_are_absent(decision.contributions)
             self._progress.commit(block_numbers, decision.contributions, share)
         elif self._progress.may_be_last_step(self._epoch_count):
-            # What may be the job's last step has aborted. Suppose that a member has died. Its slot
-            # stays reserved while it is among the `contributors`, so nobody draws its blocks.
-            # `check` would then refuse every new attempt for lack of those blocks. So free the
-            # slots. All members do that here, since they all see the abort.
+            # What may be the job's last step has aborted. The `contributors` are the members that
+            # made the last committed step. Each keeps its slot until the next commit, even if it
+            # has died (`slots_of` in sample_stream.py). Nobody would draw a dead member's blocks,
+            # and `check` would refuse every new attempt for lack of them. So free the slots. All
+            # members do that here, since they all see the abort.
             self._progress.contributors = []
         self._blocks.step_decided(self._loop_epoch, is_left_out=decision.is_left_out)
 

@@ -105,7 +105,8 @@ def ports_of_stores(frame: FrameType | None) -> set[int]:
     """
     ports = set()
     while frame is not None:
-        # Skip this folder's frames. A store there may be under construction, without a port yet.
+        # Skip this folder's frames. While our own `init` above waits for the server, its `store` is
+        # only half built, and has no port to read.
         if os.path.dirname(frame.f_code.co_filename) != os.path.dirname(__file__):
             variables = [*frame.f_locals.values(), *frame.f_globals.values()]
             variables += getattr(frame.f_locals.get("self"), "__dict__", {}).values()

@@ -175,17 +175,14 @@ def contradicting(reports: Sequence[Report]) -> list[Report]:
 def _distinct(reports: Sequence[Report]) -> list[Report]:
     """Return one report for each distinct claim: a lineage, attempt, phase and tag.
 
-    The claims come in the order in which they last appear in `reports`. Another order would do as
-    well. The order decides only which claims `contradicting` tries, and which claim wins a tie.
+    The claims come in the order in which they first appear in `reports`. The order decides only
+    which claims `contradicting` tries, and which claim wins a tie.
     """
     first_report: dict[Hashable, Report] = {}
-    last_position: dict[Hashable, int] = {}
-    for position, report in enumerate(reports):
+    for report in reports:
         claim = (report.lineage, report.attempt, report.phase, report.tag)
         first_report.setdefault(claim, report)
-        last_position[claim] = position
-    claims = sorted(last_position, key=lambda claim: last_position[claim])
-    return [first_report[claim] for claim in claims]
+    return list(first_report.values())
 
 
 def _are_consistent(reports: Sequence[Report]) -> bool:

@@ -62,10 +62,11 @@ class LinkState:
         same refusal comes twice.
         """
         out: list[Effect] = [replica_log.refused(message)]
-        if self.stranger_because == message.detail:
-            out += self.warn(message.detail)
         # The reason must not be "", which means that the member was not refused.
-        self.stranger_because = message.detail or message.code.value
+        reason = message.detail or message.code.value
+        if reason == self.stranger_because:
+            out += self.warn(reason)
+        self.stranger_because = reason
         return out
 
     def warn(self, text: str) -> list[Effect]:

@@ -234,6 +234,8 @@ class NodeBook:
         alive = {node.spec.node_id for node in self._nodes.values()}
         pace = None
         if self._measured_group is not None:
+            # Pace has the sum over all rounds, because it ignores a count that falls. The step
+            # that is shown counts this round alone, as the groups' rows do.
             pace = self._pace.status(now) | {"step": self._steps}
         return {
             "script": self._first_launch.script if self._first_launch is not None else "",
