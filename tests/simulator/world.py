@@ -384,9 +384,14 @@ class World:
         return "STUCK " + "; ".join(rows)
 
     def _check_what_was_kept(self) -> None:
-        """All train on from the state that the operator has chosen."""
+        """All train on from the state that the operator has chosen, unless a script has ended it."""
         kept = self.operator.kept
-        for process in self._able() if kept is not None else ():
+        if kept is None:
+            return
+        left_with = filter(None, (process.replica.lineage for process in self.leavers))
+        if any(self.checkers.is_ancestor(kept, lineage) for lineage in left_with):
+            return
+        for process in self._able():
             if not self.checkers.is_ancestor(kept, process.replica.lineage):
                 raise Violation(f"I8 the operator kept {kept}, which {process.name} does not have")
 
