@@ -559,3 +559,24 @@ def test_a_leaver_that_adopts_a_lost_proposal_does_not_cost_the_other_group_its_
     job.ask("b")
     assert job.held("b") == trained
     assert job.record.current == job.actors["b"].replica.quorum
+
+
+def test_a_group_that_was_given_up_while_its_link_stayed_open_is_heard_when_it_wakes():
+    job = Job("a")
+    trained = job.held("a")
+    job.do("hold a", "wait 3", "start b")
+    job.operator(DrainGroup("a"))
+    job.do("wait 6", "release a")
+    job.ask("a")
+    assert job.held("a") == trained
+    assert [rival["groups"] for rival in job.status["rivals"]] == [["b"], ["a"]]
+
+
+def test_a_group_that_was_given_up_learns_when_it_wakes_that_the_job_has_ended():
+    job = Job("a", "b")
+    job.do("hold a", "leave b", "kill b", "wait 3")
+    job.operator(DrainGroup("a"))
+    assert job.record.ended
+    job.do("release a")
+    job.ask("a")
+    assert job.actors["a"].replica.refusal.code is RefusalCode.JOB_ENDED

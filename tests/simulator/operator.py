@@ -40,7 +40,8 @@ class Operator:
         status: Any = machine.status(self._world.now)
         for missed in status["missed"]:
             process = self._world.processes.get(missed["group"])
-            if process is None or not process.is_alive:
+            # If the group's process is a stranger, the missed member was an earlier process.
+            if process is None or not process.is_alive or process.replica._link.stranger_because:
                 self.did.append("drain")
                 self._world.lighthouse.ask(DrainGroup(missed["group"]))
         if status["rivals"]:

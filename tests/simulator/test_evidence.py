@@ -5,9 +5,11 @@ import dataclasses
 import pytest
 
 from everstep.core.lighthouse.failure_rounds import WEAK_EVIDENCE, FailureRounds
+from everstep.core.lighthouse.founding import Founding
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.messages import Cause
 from tests.simulator.failovers import FailoverWorld
+from tests.simulator.outages import OutageWorld
 from tests.simulator.process import Process
 from tests.simulator.sabotage import SabotagedLighthouse
 from tests.simulator.test_newcomers import Compiles, Lighthouse
@@ -190,3 +192,49 @@ def test_a_joiners_answer_does_not_use_up_the_time_that_silent_members_get_to_co
     outcome = story.run()
     assert outcome.verdict == "ok", outcome
     assert [process.replica.evictions for process in story.living()] == [0, 0, 0]
+
+
+class _LeavesLinksOpen(Founding):
+    def _close_links_of_the_dead(self):
+        return []
+
+
+class LeavesLinksOpen(SabotagedLighthouse):
+    """A member that was given up hears nothing when its history is dropped."""
+
+    founding_type = _LeavesLinksOpen
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (LeavesLinksOpen, "STUCK")]
+)
+def test_a_silent_group_that_the_operator_gave_up_does_not_wait_without_end(lighthouse, verdict):
+    def plot(story):
+        story.processes["g0"].stall_link(10.0)
+        story.wait(4.0)
+        story.start_process("g1")
+        story.wait(1.0)
+        story.lighthouse.drain("g0")
+        story.wait(6.0)
+
+    outcome = Story(SEED, plot, groups=1, lighthouse_type=lighthouse).run()
+    assert outcome.verdict.startswith(verdict), outcome
+
+
+class _ForgetsTheStrangerWithTheMember(FailureRounds):
+    def _note_death(self, member):
+        self._state.note_gone(member.replica_id)
+
+
+class ForgetsTheStrangerWithTheMember(SabotagedLighthouse):
+    """The death of a member counts for every process of its name."""
+
+    changes_type = _ForgetsTheStrangerWithTheMember
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (ForgetsTheStrangerWithTheMember, "I9")]
+)
+def test_giving_up_a_member_keeps_the_state_of_a_stranger_of_its_name(lighthouse, verdict):
+    outcome = OutageWorld(2157, groups=3, lighthouse_type=lighthouse).run()
+    assert verdict in outcome.verdict, outcome

@@ -59,9 +59,7 @@ class FailureRounds:
         state = self._state
         self._joiners.discard(member)
         if cause in KNOWN_DEAD and member in state.known_members:
-            # The group certainly holds no state now. The lighthouse notes such a group as *gone*,
-            # and does not wait for it.
-            state.note_gone(member.replica_id)
+            self._note_death(member)
         if member in state.suspects:
             return self._add_evidence(member, cause, now)
         # A joiner that is in no proposal yet can be evicted without a round.
@@ -76,6 +74,15 @@ class FailureRounds:
         # The suspect may be alive. If it answers this Notice in time, it is cleared.
         out += self._notice([member], cause, detail)
         return out + self.try_grant(now)
+
+    def _note_death(self, member: MemberId) -> None:
+        """Note that the member's group is *gone*: it holds no state, and is not waited for.
+
+        That does not follow if another process of the group is a stranger, with a state of its own.
+        """
+        stranger = self._state.strangers.get(member.replica_id)
+        if stranger is None or stranger.hello.report.member == member:
+            self._state.note_gone(member.replica_id)
 
     def _evict_proposed_joiner(self, joiner: MemberId, detail: str, now: float) -> list[Effect]:
         """Evict a suspect that is only in a proposal, which no member is known to have adopted."""

@@ -12,7 +12,17 @@ from collections.abc import Sequence
 from everstep.core.lighthouse import releases, way_out
 from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState
 from everstep.core.lighthouse.roster import Peer
-from everstep.core.messages import Cause, Effect, Log, Publish, Refused, Send, Switch, Waiting
+from everstep.core.messages import (
+    Cause,
+    Close,
+    Effect,
+    Log,
+    Publish,
+    Refused,
+    Send,
+    Switch,
+    Waiting,
+)
 from everstep.core.status.events import EventKind, JobEvent, of_quorum
 from everstep.core.types import MemberId, OrderedSet, RefusalCode, genesis
 
@@ -224,10 +234,21 @@ class Founding:
         for member in state.known_members:
             if member not in keep:
                 state.evict(member)
+        closing = self._close_links_of_the_dead()
         state.forget_quorums()
         state.history = ""
         state.ended = False
-        return [state.persist()]
+        return [state.persist(), *closing]
+
+    def _close_links_of_the_dead(self) -> list[Close]:
+        """Close the open links of members that count as dead, so that a living one says Hello.
+
+        The operator may have given up a process that was only frozen. When it wakes, it would
+        otherwise wait for a Grant that never comes.
+        """
+        dead = [m for m, cause in self._state.suspects.items() if cause is Cause.PROCESS_EXITED]
+        why = "this member was taken for dead: say Hello again"
+        return [Close(link, why) for link in self._roster.links_of(dead)]
 
     def _found_unless_outdated(self, now: float) -> list[Effect]:
         """Found a history with the joiners that run the most common release of Everstep.
