@@ -27,7 +27,9 @@ def run(tests: Sequence[str], simulator: Sequence[str]) -> int:
 
     The simulator's output is printed last. Both are ended when this process is interrupted.
     """
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, lambda number, _: sys.exit(128 + number))
     # A shell's background job ignores SIGINT, and would hand that on to the two modules.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     began_at = time.monotonic()

@@ -205,7 +205,7 @@ def test_t4_a_proposal_that_all_voted_for_is_adopted_whatever_the_vote_says(is_o
     replica.tell(proposal(GROWN))
     replica.cast_vote(OK if is_ok else NO)
     effects = replica.tell(VoteEnded(FIRST.id, is_ok, GROWN.id, GROWN.id))
-    assert sent(effects) == [Adopted(GROWN.id)]
+    assert sent(effects) == [Adopted(GROWN.id, has_joiners=True)]
     assert not any(isinstance(effect, Sever) for effect in effects), "the old group stays open"
     assert replica.quorum == GROWN
     assert not replica.is_settled

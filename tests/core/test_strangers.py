@@ -529,12 +529,11 @@ def test_a_member_that_adopts_a_proposal_which_the_journal_has_lost_is_not_left_
     without_proposal = job.record
     job.do("start b", "reduce a", "vote a ok")
     job.blackout(without_proposal, dead="b")
-    job.do("start b'")
-    job.ask("a", "b'")
+    job.ask("a")
+    job.do("wait 5.5")
+    job.ask("a")
     assert job.record.current == without_proposal.current
     job.do("voted a")
-    job.ask("a", "b'")
-    job.do("wait 3")
     member = job.actors["a"].replica
     assert member.quorum == job.record.current
     job.train("a")
@@ -553,10 +552,7 @@ def test_a_leaver_that_adopts_a_lost_proposal_does_not_cost_the_other_group_its_
     job.do("hold b", "voted a b")
     job.train("b")
     trained = job.held("b")
-    job.do("release b", "leave a", "kill a")
-    job.ask("b")
-    job.do("wait 5.5")
-    job.ask("b")
+    job.do("release b", "leave a", "kill a", "wait 3")
     assert job.held("b") == trained
     assert job.record.current == job.actors["b"].replica.quorum
 
@@ -580,3 +576,28 @@ def test_a_group_that_was_given_up_learns_when_it_wakes_that_the_job_has_ended()
     job.do("release a")
     job.ask("a")
     assert job.actors["a"].replica.refusal.code is RefusalCode.JOB_ENDED
+
+
+def test_the_job_ends_when_its_last_member_adopts_a_lost_proposal_without_members():
+    job = Job("a")
+    without_proposal = job.record
+    job.do("drain a", "reduce a", "vote a ok")
+    job.blackout(without_proposal)
+    job.ask("a")
+    job.do("wait 5.5")
+    job.ask("a")
+    job.do("voted a", "leave a", "kill a", "wait 3")
+    assert job.record.ended
+
+
+def test_a_hung_member_that_the_operator_gave_up_does_not_block_the_restart():
+    job = Job("a", "b")
+    job.do("doing a computing", "doing b waiting", "wait 19")
+    # b gets no Notice, and dies in the round that a's hang has opened.
+    job.do("hold b", "wait 1.2")
+    assert job.lighthouse._state.stuck
+    job.do("kill b", "wait 3", "start b'")
+    job.operator(DrainGroup("a"))
+    job.ask("a")
+    job.do("wait 6")
+    assert job.is_let_in("b'")

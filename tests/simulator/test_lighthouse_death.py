@@ -105,7 +105,7 @@ def test_the_record_of_a_takeover_is_not_replaced_by_an_older_one(lighthouse, ve
 
 
 class IgnoresALostProposal(LighthouseMachine):
-    """G11 for Hellos only: a member waits in a quorum that the lighthouse does not know."""
+    """G4 without the round: a member waits in a quorum that the lighthouse does not know."""
 
     def _is_lost_proposal(self, quorum_id):
         return False

@@ -194,6 +194,8 @@ class Adopted(msgspec.Struct, frozen=True, tag="adopted"):
     """A vote has made this proposal the member's quorum."""
 
     quorum_id: QuorumId
+    # Only a lighthouse that has lost the proposal needs to be told this.
+    has_joiners: bool = False
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed"):

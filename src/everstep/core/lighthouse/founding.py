@@ -244,9 +244,15 @@ class Founding:
         """Close the open links of members that count as dead, so that a living one says Hello.
 
         The operator may have given up a process that was only frozen. When it wakes, it would
-        otherwise wait for a Grant that never comes.
+        otherwise wait for a Grant that never comes. A stuck member's link stays open, since its
+        link thread would offer a state that its hung script cannot hand over.
         """
-        dead = [m for m, cause in self._state.suspects.items() if cause is Cause.PROCESS_EXITED]
+        state = self._state
+        dead = [
+            member
+            for member, cause in state.suspects.items()
+            if cause is Cause.PROCESS_EXITED and member not in state.stuck
+        ]
         why = "this member was taken for dead: say Hello again"
         return [Close(link, why) for link in self._roster.links_of(dead)]
 

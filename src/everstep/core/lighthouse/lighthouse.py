@@ -22,7 +22,7 @@ All these parts share one JobState (lighthouse_state.py), whose docstring explai
 
 import msgspec
 
-from everstep.core.lighthouse import donors, leaving, old_record, way_out
+from everstep.core.lighthouse import donors, leaving, way_out
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.agents import Agents
 from everstep.core.lighthouse.drains import Drains
@@ -289,8 +289,8 @@ class LighthouseMachine:
                     peer.holds_state = message.report.has_state
                     peer.is_away = message.report.is_away
                     out += self._rounds.ready(message.report, now)
-            case Adopted(quorum_id):
-                out += self._on_adopted(quorum_id, now)
+            case Adopted():
+                out += self._on_adopted(message, now)
             case Failed():
                 out += self._on_failed(peer, message, now)
             case Diverged():
@@ -327,13 +327,15 @@ class LighthouseMachine:
         out += self._stuck.judge(peer, beat, now)
         return out
 
-    def _on_adopted(self, quorum_id: QuorumId, now: float) -> list[Effect]:
+    def _on_adopted(self, message: Adopted, now: float) -> list[Effect]:
         """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
         state = self._state
-        if self._is_lost_proposal(quorum_id):
-            # The members say Hello again, and the lighthouse learns their quorum from them.
-            why = f"quorum {quorum_id} was adopted, which the journal never had"
-            return old_record.drop_quorums(state, why, now)
+        quorum_id = message.quorum_id
+        if message.has_joiners and self._is_lost_proposal(quorum_id) and state.round is None:
+            # The members wait for joiners that nobody will send into that quorum. Without joiners
+            # they train on, and a round could count a leaver's older report against them.
+            why = f"quorum {quorum_id} was adopted, whose proposal the journal has lost"
+            return self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         out: list[Effect] = []
         # The call appends its effects to `out`, and returns whether the current quorum has changed.
         if not self._proposer.note_adoption(quorum_id, out):

@@ -50,12 +50,13 @@ def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
     return heard_of.has_passed(served.newest)
 
 
-def drop_quorums(state: JobState, why: str, now: float) -> list[Effect]:
-    """Forget the quorums of a record that has proved to be outdated.
+def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
+    """Forget the quorums of a record that this Hello has proved to be outdated.
 
     Their members count as missed, since each of them may hold a later state.
     """
     served = state.served
+    why = f"{hello.report.member} knows quorum {hello.report.newest}, which the journal never had"
     for member in state.known_members:
         state.note_missed(member.replica_id, now, served)
     closing = close_links(state, "the lighthouse's journal is out of date: say Hello again")

@@ -140,9 +140,7 @@ class Strangers:
         """Forget the record's quorums if this process proves that the job has moved past them."""
         if not old_record.is_outdated(self._state, hello, branch):
             return []
-        report = hello.report
-        why = f"{report.member} knows quorum {report.newest}, which the journal never had"
-        return old_record.drop_quorums(self._state, why, now)
+        return old_record.drop_quorums(self._state, hello, now)
 
     def _is_member(self, hello: Hello, branch: Branch) -> bool:
         """Return whether the process is in the current quorum, or has entered a proposed one."""

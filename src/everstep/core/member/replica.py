@@ -665,7 +665,9 @@ class Replica(ReplicaState):
 
     def _adopt(self, proposal: Quorum) -> list[Effect]:
         """Enter the proposed quorum, or leave the job if this member is not in it."""
-        out = self._link.send(Adopted(proposal.id))
+        assert self.quorum is not None
+        lets_in = has_joiners(proposal, self.quorum)
+        out = self._link.send(Adopted(proposal.id, has_joiners=lets_in))
         name = str(proposal.id)
         size = len(proposal.members)
         if not proposal.is_member(self.member):
@@ -677,13 +679,11 @@ class Replica(ReplicaState):
             steps = self._proposals.joiners_waited_steps
             fields = {"quorum": name, "steps": steps}
             out.append(JoinedWithinIteration("joined within an iteration", fields, steps=steps))
-        assert self.quorum is not None
         # `partial` and `lets_in` are computed before `_enter`, since they depend on the old quorum.
         # They are stored after `_enter`, which resets both fields.
         partial: dict[int, Standing] = {}
         if self.runs_along:
             partial = expected_standings(proposal, set(self.whole_members), self.min_replicas)
-        lets_in = has_joiners(proposal, self.quorum)
         self._enter(proposal)
         self.partial = partial
         self.lets_in = lets_in
