@@ -38,10 +38,11 @@ class Operator:
         if machine is None:
             return
         status: Any = machine.status(self._world.now)
+        strangers = {stranger["group"] for stranger in status["strangers"]}
         for missed in status["missed"]:
             process = self._world.processes.get(missed["group"])
             # If the group's process is a stranger, the missed member was an earlier process.
-            if process is None or not process.is_alive or process.replica._link.stranger_because:
+            if process is None or not process.is_alive or missed["group"] in strangers:
                 self.did.append("drain")
                 self._world.lighthouse.ask(DrainGroup(missed["group"]))
         if status["rivals"]:

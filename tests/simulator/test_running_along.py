@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from everstep.core.lighthouse.decision import RoundView, Won, count_round
+from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica
 from everstep.core.types import Member, Phase, Quorum, QuorumId
 from tests.simulator import sabotaged_partial
@@ -179,3 +180,20 @@ def test_schedules_with_faults_of_every_kind_end_well(ranks: int) -> None:
     for seed in range(12 // ranks**2):
         outcome = World(seed, groups=2 + seed % 3, steps=8, ranks=ranks, runs_along=True).run()
         assert outcome.is_ok, str(outcome)
+
+
+class GoesByTheStandings(Follower):
+    """It takes its group for whole as soon as the view has no standing of it."""
+
+    def _copy_fields(self, view):
+        super()._copy_fields(view)
+        self.is_partial = view.lineage is not None and self.rank in view.partial
+
+
+@pytest.mark.parametrize(("follower", "verdict"), [(Follower, "ok"), (GoesByTheStandings, "P3")])
+def test_no_rank_of_a_partial_group_claims_the_state_when_too_few_whole_groups_stay(
+    follower, verdict
+):
+    world = World(607, groups=5, ranks=3, steps=8, runs_along=True, follower_type=follower)
+    outcome = world.run()
+    assert verdict in outcome.verdict, outcome

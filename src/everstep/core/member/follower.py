@@ -254,8 +254,7 @@ class Follower(ReplicaState):
         self.beat_interval_s = view.beat_interval_s
         self._is_comparing = view.is_comparing
         self.partial = view.partial
-        # `self.rank` is the group's position in the quorum, not this process's rank in the group.
-        self.is_partial = view.lineage is not None and self.rank in view.partial
+        self.is_partial = view.is_partial
         self.needs_all_at_once = view.needs_all_at_once
         self.donor = view.donor
         self.donors_named = view.donors_named

@@ -123,6 +123,9 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     is_departing: bool = False
     # The script has ended on some rank of the group.
     has_some_script_ended: bool = False
+    # This group still copies the state. `partial` does not always show that: it is empty in a new
+    # quorum that has too few whole members for anybody to run along.
+    is_partial: bool = False
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):

@@ -435,6 +435,7 @@ class Leader(Replica):
             donors_named=self.donors_named,
             is_departing=self.is_departing,
             has_some_script_ended=self.has_some_script_ended,
+            is_partial=self.is_partial,
         )
 
 
