@@ -7,6 +7,7 @@ import pytest
 from everstep.core.lighthouse.failure_rounds import WEAK_EVIDENCE, FailureRounds
 from everstep.core.lighthouse.founding import Founding
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.member.replica import Replica
 from everstep.core.messages import Cause
 from tests.simulator.failovers import FailoverWorld
 from tests.simulator.outages import OutageWorld
@@ -238,3 +239,17 @@ class ForgetsTheStrangerWithTheMember(SabotagedLighthouse):
 def test_giving_up_a_member_keeps_the_state_of_a_stranger_of_its_name(lighthouse, verdict):
     outcome = OutageWorld(2157, groups=3, lighthouse_type=lighthouse).run()
     assert verdict in outcome.verdict, outcome
+
+
+class WaitsOnAfterTheEnd(Replica):
+    """It notes that its state was given up, but stays in its collective."""
+
+    def _job_ended(self, message):
+        self.refusal = message
+        return []
+
+
+@pytest.mark.parametrize(("replica", "verdict"), [(Replica, "ok"), (WaitsOnAfterTheEnd, "STUCK")])
+def test_a_new_history_ends_the_members_that_wait_for_one_that_has_ended(replica, verdict):
+    outcome = OutageWorld(1754, groups=4, replica_type=replica).run()
+    assert outcome.verdict.startswith(verdict), outcome

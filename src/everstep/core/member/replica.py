@@ -437,10 +437,11 @@ class Replica(ReplicaState):
         if message.code is RefusalCode.STUCK and message.member == self.member:
             self.refusal = message
             return [replica_log.refused(message), Exit(message.detail)]
-        is_drained = message.code is RefusalCode.DRAINED and message.member == self.member
-        if is_drained or (message.code is RefusalCode.JOB_ENDED and self.wants_to_leave):
+        if message.code is RefusalCode.DRAINED and message.member == self.member:
             self.has_left = True
             return []
+        if message.code is RefusalCode.JOB_ENDED:
+            return self._job_ended(message)
         if message.code is RefusalCode.JOB_FINISHED:
             self.has_left = True
             return [replica_log.nothing_left_to_do(message.detail)]
@@ -451,6 +452,18 @@ class Replica(ReplicaState):
             return self._evicted(message) if message.member == self.member else []
         self.refusal = message
         return [replica_log.refused(message)]
+
+    def _job_ended(self, message: Refused) -> list[Effect]:
+        """End this member, since its state was given up. That is no error for one that is leaving.
+
+        Another member may end before it reaches the collective in which this one waits, and no
+        Notice would follow. So the collectives are aborted here.
+        """
+        if self.wants_to_leave:
+            self.has_left = True
+            return self._abort_collectives()
+        self.refusal = message
+        return [replica_log.refused(message), *self._abort_collectives()]
 
     def _evicted(self, message: Refused) -> list[Effect]:
         """Drop the state and join as a new incarnation (L5), unless this member is leaving."""
