@@ -601,3 +601,11 @@ def test_a_hung_member_that_the_operator_gave_up_does_not_block_the_restart():
     job.ask("a")
     job.do("wait 6")
     assert job.is_let_in("b'")
+
+
+def test_a_leaver_commits_its_last_step_though_it_hears_of_the_end_before_its_vote_returns():
+    job = Job("a", "b")
+    job.do("drain a", "drain b", "reduce a b", "vote a ok b ok", "disconnect a", "voted b")
+    job.ask("a")
+    job.do("voted a")
+    assert job.held("a") == job.held("b")

@@ -454,14 +454,15 @@ class Replica(ReplicaState):
         return [replica_log.refused(message)]
 
     def _job_ended(self, message: Refused) -> list[Effect]:
-        """End this member, since its state was given up. That is no error for one that is leaving.
+        """End this member, since the job has ended or was given up. For a leaver that is no error.
 
         Another member may end before it reaches the collective in which this one waits, and no
         Notice would follow. So the collectives are aborted here.
         """
         if self.wants_to_leave:
             self.has_left = True
-            return self._abort_collectives()
+            # The vote that has ended the job may still be on its way, and its step must commit.
+            return [] if self.phase is Phase.VOTING else self._abort_collectives()
         self.refusal = message
         return [replica_log.refused(message), *self._abort_collectives()]
 
