@@ -54,6 +54,7 @@ class LossWatch:
         # By the lighthouse that gave the ids.
         self._named: dict[tuple[str, MemberId], None] = {}
         self._record = record
+        self._refused: set[tuple[int, MemberId]] = set()
         self._said: dict[Party, Report] = {}
         if record is not None:
             for quorum in filter(None, (record.current, *record.proposals)):
@@ -72,9 +73,8 @@ class LossWatch:
         for effect in effects:
             match effect:
                 case Send(Refused(code, _, member), links) if code in TAKE_THE_STATE:
-                    for process in filter(None, map(self.linked.get, links)):
-                        if member in (None, process.replica.member):
-                            self._check_giving_way(process)
+                    for link in links:
+                        self._check_refusal(link, member)
                 case SendToNodes(Fence(worker)):
                     self._check_fence(worker)
                 case Persist(record):
@@ -100,6 +100,15 @@ class LossWatch:
         last = self._record
         if last is not None and (record.epoch, record.newest) < (last.epoch, last.newest):
             raise Violation(f"I10 the record of {record.newest} replaces that of {last.newest}")
+
+    def _check_refusal(self, link: int, member: MemberId | None) -> None:
+        """Only the first refusal on a link is judged. A later one cannot overtake it."""
+        process = self.linked.get(link)
+        if process is None or member not in (None, process.replica.member):
+            return
+        if (link, process.replica.member) not in self._refused:
+            self._refused.add((link, process.replica.member))
+            self._check_giving_way(process)
 
     def _check_giving_way(self, process: "Party") -> None:
         if not self._has_something_to_lose(process):
