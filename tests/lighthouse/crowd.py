@@ -17,6 +17,7 @@ from everstep.link.dial import LinkTarget
 from tests.link.parties import hello
 
 DEADLINE_S = 20.0
+CANCEL_AGAIN_S = 0.5
 UPGRADE = (
     b"GET /link HTTP/1.1\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\n"
     b"Host: localhost\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
@@ -87,9 +88,11 @@ class Crowd:
         self._tasks = [asyncio.ensure_future(member.client.run()) for member in members]
 
     async def _stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        # Before Python 3.12, `wait_for` swallows a cancellation that comes just as its attempt ends.
+        while running := [task for task in self._tasks if not task.done()]:
+            for task in running:
+                task.cancel()
+            await asyncio.wait(running, timeout=CANCEL_AGAIN_S)
 
 
 def connection_to(url: str, receive_bytes: int = 0) -> socket.socket:
