@@ -223,6 +223,7 @@ def checks_of_a_gpu(
     return {row["name"]: row["result"] for row in json.loads(report.read_text())["checks"]}
 
 
+@pytest.mark.soak
 def test_the_run_on_a_gpu_names_what_this_machine_cannot_check(
     tmp_path: Path, spawn: Spawner
 ) -> None:

@@ -73,6 +73,7 @@ def test_groups_train_by_the_documented_commands_plain_and_under_torchrun(
     assert lighthouse.wait() == 0, lighthouse.output()
 
 
+@pytest.mark.soak
 def test_torchruns_variables_do_not_change_what_a_group_is(spawn: Spawner) -> None:
     """With one process a group (WORLD_SIZE=1) the others do not count, whatever they say."""
     theirs = {

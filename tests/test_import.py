@@ -18,7 +18,10 @@ print(gc.isenabled(), len(collected), "everstep.train.manager" in sys.modules)
 """
 
 
-@pytest.mark.parametrize(("before", "is_enabled"), [("", True), ("gc.disable()", False)])
+@pytest.mark.parametrize(
+    ("before", "is_enabled"),
+    [("", True), pytest.param("gc.disable()", False, marks=pytest.mark.soak)],
+)
 def test_loading_looks_for_no_garbage_and_leaves_the_collector_as_it_was(
     spawn: Spawner, before: str, is_enabled: bool
 ) -> None:

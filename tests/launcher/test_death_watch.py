@@ -39,6 +39,7 @@ signal.pause()
 """
 
 
+@pytest.mark.soak
 def test_a_death_is_told_before_the_memory_is_freed(starter: Starter, scripts: Scripts) -> None:
     _check_death_with_memory(starter, scripts, 1 << 30)
 

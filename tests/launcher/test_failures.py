@@ -329,6 +329,7 @@ with es.Manager():
 """
 
 
+@pytest.mark.soak
 def test_an_exception_that_the_script_has_caught_is_not_the_cause_of_a_later_death(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -562,6 +563,7 @@ with es.Manager() as manager:
 """
 
 
+@pytest.mark.soak
 def test_a_group_that_hangs_is_told_with_the_line_where_it_does(
     spawn: Spawner, tmp_path: Path
 ) -> None:

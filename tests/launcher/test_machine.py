@@ -59,6 +59,7 @@ def test_this_machine_is_as_torch_sees_it() -> None:
     assert found.cpus == len(os.sched_getaffinity(0))
 
 
+@pytest.mark.soak
 def test_the_cpus_near_each_gpu_are_those_that_torch_names(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -148,6 +148,7 @@ def test_the_agents_death_ends_its_workers_their_forked_children_and_standbys(
     print(f"all {len(numbers)} gone {time.monotonic() - killed_at:.3f} s after the agent's death")
 
 
+@pytest.mark.soak
 def test_stores_are_hosted_one_after_the_other_and_the_end_of_their_host_is_told(
     scripts: Scripts,
 ) -> None:

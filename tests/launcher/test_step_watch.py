@@ -76,7 +76,8 @@ def summary_when(lighthouse, is_wanted):
     return found[0]
 
 
-@pytest.mark.parametrize("has_upload", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("has_upload", [False, True])
 def test_a_long_validation_and_a_final_upload_are_reported_and_end_nothing(
     spawn, tmp_path, lighthouse, has_upload
 ):

@@ -88,7 +88,7 @@ class ForgetsTheWorkers(LighthouseMachine):
         super().__init__(config, record, is_journal_damaged=is_journal_damaged)
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_a_process_that_has_stopped_before_a_new_lighthouse_hears_of_it_is_ended_too(
     ranks: int,
 ) -> None:

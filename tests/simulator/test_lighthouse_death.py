@@ -17,12 +17,13 @@ DEATHS = [(point, "lighthouse") for point in LIGHTHOUSE_POINTS]
 DEATHS += [(point, "lighthouse_sending") for point in dict.fromkeys(SENDING_POINTS)]
 
 
+@pytest.mark.parametrize("schedules", [3, pytest.param(6, marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("point", "fault"), DEATHS, ids=[point for point, _ in DEATHS])
 def test_the_lighthouse_may_die_at_any_point_of_a_round_and_again_at_its_next(
-    point: str, fault: str
+    point: str, fault: str, schedules: int
 ) -> None:
     struck = 0
-    for nth in range(1, 7):
+    for nth in range(1, schedules + 1):
         deaths = tuple(at(point, fault, nth=n, seconds=0.05) for n in (nth, nth + 3))
         climate = (LAN, HASTY)[nth % 2]
         outcome = World(

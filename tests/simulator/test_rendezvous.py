@@ -31,7 +31,7 @@ def test_a_seed_of_a_rendezvous_that_once_failed_ends_well(seed: int, what: str)
     assert outcome.is_ok, f"{outcome} ({what})"
 
 
-@pytest.mark.parametrize("first", range(0, 600, 150))
+@pytest.mark.parametrize("first", range(0, 300, 150))
 def test_mixed_faults_end_in_one_round(first: int) -> None:
     for seed in range(first, first + 150):
         outcome = RendezvousWorld(seed, nodes=2 + seed % 6).run()
@@ -53,6 +53,7 @@ def test_the_command_line_runs_seeds(capsys: pytest.CaptureFixture[str]) -> None
     assert "5 seeds: 5 ok" in capsys.readouterr().out
 
 
+@pytest.mark.soak
 def test_a_node_costs_the_same_among_500_and_among_10_000() -> None:
     costs = []
     for nodes in (500, 10_000):

@@ -39,7 +39,7 @@ def test_a_seed_that_once_failed_ends_well(seed: int, groups: int, steps: int, w
     assert outcome.is_ok, f"{outcome} ({what})"
 
 
-@pytest.mark.parametrize("first", range(0, 80, 40))
+@pytest.mark.parametrize("first", [0, pytest.param(40, marks=pytest.mark.soak)])
 def test_mixed_faults_end_well(first: int) -> None:
     for seed in range(first, first + 40):
         outcome = World(seed, groups=2 + seed % 6, steps=8 + seed % 9).run()

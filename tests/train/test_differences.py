@@ -78,7 +78,7 @@ def test_two_groups_that_differ_go_on_with_the_firsts_weights_where_the_script_s
         )
 
 
-@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize("rank", [pytest.param(0, marks=pytest.mark.soak), 1])
 def test_a_flipped_bit_on_one_rank_makes_its_whole_group_recover(rank: int) -> None:
     with RankedJob(3) as job:
         job.start_teams({(1, rank): {"flip_at_step": STEP}})

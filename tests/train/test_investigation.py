@@ -136,6 +136,7 @@ def test_members_without_parameters_are_equal() -> None:
 # ---- rounding
 
 
+@pytest.mark.soak
 def test_cpus_that_round_differently_are_recognised_told_once_and_levelled_now_and_then(
     spawn: Spawner,
 ) -> None:

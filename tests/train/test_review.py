@@ -47,6 +47,7 @@ end_stuck_script("of " + "x" * 200_000)
 """
 
 
+@pytest.mark.soak
 def test_sigterm_asks_to_leave_though_stderr_is_closed() -> None:
     asked = subprocess.run(
         [sys.executable, "-c", ASKED], stdout=subprocess.PIPE, timeout=LIMIT_S, check=True

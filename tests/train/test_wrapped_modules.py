@@ -94,6 +94,7 @@ torch.distributed.destroy_process_group()
 """
 
 
+@pytest.mark.soak
 def test_torchs_ddp_and_fsdp_inside_learn_as_the_module_alone(
     spawn: Spawner, tmp_path: Path
 ) -> None:
