@@ -12,7 +12,7 @@ from everstep.core.lighthouse.lighthouse import (
     LighthouseMachine,
     LinkMessage,
 )
-from everstep.core.member.replica_events import ReadyToJoin
+from everstep.core.member.replica_events import AskToLeave, ReadyToJoin
 from everstep.core.member.replica_state import LISTS_KEPT_MAX
 from everstep.core.messages import Hello, JournalRecord, Refused, Send
 from everstep.core.rendezvous.node_messages import WorkerEnded
@@ -609,3 +609,14 @@ def test_a_leaver_commits_its_last_step_though_it_hears_of_the_end_before_its_vo
     job.ask("a")
     job.do("voted a")
     assert job.held("a") == job.held("b")
+
+
+def test_a_leaver_whose_last_vote_never_returns_ends_with_its_grace_period():
+    job = Job("a", "b")
+    leaver = job.actors["a"].replica
+    leaver.receive(AskToLeave(grace_s=20.0), job.now)
+    job.do("drain a", "reduce a b", "vote a ok", "vanish b", "new_history", "wait 19")
+    assert leaver.has_left
+    assert not leaver.is_frozen
+    job.do("wait 2")
+    assert leaver.is_frozen

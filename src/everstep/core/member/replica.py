@@ -175,17 +175,28 @@ class Replica(ReplicaState):
                 out += self._link.send(failed)
         if self._may_be_late and now >= self._check_lateness_at:
             out += self._step_aside_if_late(now)
-        if self._leave_deadline is not None and now >= self._leave_deadline and not self.has_left:
-            out += self._leave("drained: nobody took its place in time")
+        if self._leave_at is not None and now >= self._leave_at:
+            if not self.has_left:
+                out += self._leave("drained: nobody took its place in time")
             out += self._abort_collectives()
         return out
 
     def next_deadline(self) -> float | None:
         """Return when `tick` has something to do next, or None."""
-        leave_at = None if self.has_left else self._leave_deadline
         lateness_at = self._check_lateness_at if self._may_be_late else None
-        deadlines = (self._link.next_beat_at, self._resend_failure_at, leave_at, lateness_at)
+        deadlines = (self._link.next_beat_at, self._resend_failure_at, self._leave_at, lateness_at)
         return min((at for at in deadlines if at is not None), default=None)
+
+    @property
+    def _leave_at(self) -> float | None:
+        """When the grace period of a drain ends, or None if nothing is left to end then."""
+        if self.has_left and not self._awaits_vote:
+            return None
+        return self._leave_deadline
+
+    @property
+    def _awaits_vote(self) -> bool:
+        return self.phase is Phase.VOTING and not self.is_frozen
 
     # ---- joining the job, and leaving it
 
@@ -462,7 +473,7 @@ class Replica(ReplicaState):
         if self.wants_to_leave:
             self.has_left = True
             # The vote that has ended the job may still be on its way, and its step must commit.
-            return [] if self.phase is Phase.VOTING else self._abort_collectives()
+            return [] if self._awaits_vote else self._abort_collectives()
         self.refusal = message
         return [replica_log.refused(message), *self._abort_collectives()]
 
