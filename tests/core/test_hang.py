@@ -9,13 +9,12 @@ from hypothesis import strategies as st
 
 from everstep.core.hangs.findings import Hung
 from everstep.core.hangs.hang import POLL_MIN_S
+from everstep.core.hangs.learning import INTERVALS_MIN, decayed
 from everstep.core.hangs.limits import (
     HEARTBEAT,
-    INTERVALS_MIN,
     LimitPolicy,
     Limits,
     Observed,
-    decayed,
 )
 from tests.core.hang_stage import HangStage
 from tests.core.story import told_again

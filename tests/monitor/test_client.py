@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from everstep.core.hangs.limits import HEARTBEAT, WARM_UP, Observed
+from everstep.core.hangs.learning import WARM_UP
+from everstep.core.hangs.limits import HEARTBEAT, Observed
 from everstep.errors import ConfigError
 from everstep.monitor import page
 from everstep.monitor.beats import Beats

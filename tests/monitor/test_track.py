@@ -1,6 +1,7 @@
 """The longest interval of late, as a worker keeps it."""
 
-from everstep.core.hangs.limits import INTERVALS_MIN, WARM_UP, Observed
+from everstep.core.hangs.learning import INTERVALS_MIN, WARM_UP
+from everstep.core.hangs.limits import Observed
 from everstep.monitor.track import WINDOW_NS, Track
 
 S = 1_000_000_000

@@ -9,7 +9,8 @@ intervals of a process are its warm-up, and are not learned from.
 
 from collections.abc import Callable
 
-from everstep.core.hangs.limits import INTERVALS_MIN, WARM_UP, Observed, decayed
+from everstep.core.hangs.learning import INTERVALS_MIN, WARM_UP, Peak
+from everstep.core.hangs.limits import Observed
 
 # `Track.note` asks to be called again after this time (60 s), even if no long interval comes. The
 # longest interval fades only in that call.
@@ -42,11 +43,8 @@ class Track:
         self._seeded_count = 0
         # That number, plus the intervals of this process after its warm-up.
         self._count = 0
-        # The original length of the longest interval, and the time at which it began to fade. If
-        # `_peak_at` is 0, the fading begins at the next `note` after the warm-up.
-        self._peak_ns = 0
-        self._peak_at = 0
-        # The length of the longest interval after fading.
+        self._peak = Peak()
+        # The length of that peak when it was last published.
         self._longest_ns = 0
         # The longest interval of the warm-up. `observed` reports it while there is no other, so
         # that a script can calculate its own timeouts early (monitor/client.py).
@@ -60,13 +58,9 @@ class Track:
         # Threads may share a Track, such as the one for the time between `es.section()` blocks.
         # Each numbers its own intervals from 1 on, and the highest number sets the count.
         self._count = max(self._count, self._seeded_count + number - WARM_UP)
-        self._peak_at = self._peak_at or now
-        peak_age_s = (now - self._peak_at) / 1e9
-        self._longest_ns = int(decayed(self._peak_ns / 1e9, peak_age_s) * 1e9)
-        if duration_ns >= self._longest_ns:
-            self._peak_ns = duration_ns
-            self._peak_at = now
-            self._longest_ns = duration_ns
+        now_s = now / 1e9
+        self._peak.note(duration_ns / 1e9, now_s)
+        self._longest_ns = round(self._peak.seconds_at(now_s) * 1e9)
         self._publish(self._count, self._longest_ns, _SET_WARM_MARK)
         # The agent sets a timeout as soon as the count reaches INTERVALS_MIN. Until then the count
         # must not lag behind, so every interval must be noted.
@@ -78,8 +72,7 @@ class Track:
         self._seeded_count = max(self._seeded_count, observed.count)
         self._count = max(self._count, self._seeded_count)
         self._longest_ns = max(self._longest_ns, round(observed.longest_s * 1e9))
-        self._peak_ns = self._longest_ns
-        self._peak_at = 0
+        self._peak = Peak(self._longest_ns / 1e9)
         self._publish(self._count, self._longest_ns, _LEAVE_WARM_MARK_UNCHANGED)
 
     @property

@@ -1,17 +1,17 @@
-"""Learns a time limit for hangs. The agent and the lighthouse both detect hangs with such a limit.
+"""Learns a time limit for hangs. Every judge of hangs uses such a limit.
 
-Each process times some recurring interval, and reports the longest recent one. The limit is a
-safety factor times the longest of these reports, and never less than a floor.
+A process times some recurring interval, skips the first few, and remembers the longest recent one.
+The limit is a safety factor times the longest interval of any process, but at least a floor.
 
-The table compares the two uses. A *section* is a block of the script in `with es.section()`.
+There are three judges, because each can see something else of a script:
 
-                         an agent                            the lighthouse
-    its code             core/hangs/limits.py                core/lighthouse/progress.py
-    who reports          the ranks of its node               the members of the quorum
-    the interval         a section, or between heartbeats    computing between two collectives
-    who measures it      the rank, in monitor/track.py       the member, which sends it in Heartbeat
-    limit learned after  16 intervals of one rank            10 steps of a member
-    the factor           5, or --ft-safety-factor            10
+    the judge               the interval                         factor
+    hangs/limits.py         a section, or between heartbeats     5, or --ft-safety-factor
+    hangs/stalls.py         between two steps of an optimizer    5, or --ft-safety-factor
+    lighthouse/progress.py  computing between two collectives    10
+
+The first two run in the agent, and their longest interval fades with time (`Peak`). For the third,
+each member measures its own intervals, and forgets a little with each one (member/stopwatch.py).
 
 The safety factor is an idea of NVIDIA's resiliency extension.
 """
@@ -19,7 +19,52 @@ The safety factor is an idea of NVIDIA's resiliency extension.
 from collections.abc import Callable, Hashable
 from typing import Generic, TypeVar
 
+# Learning skips a process's first intervals of each kind. They include compilation, the filling of
+# caches and the first allocations.
+WARM_UP = 3
+# A limit is learned once one rank has seen this many intervals after its warm-up.
+INTERVALS_MIN = 16
+# The half-life of a remembered interval, as a multiple of the interval's length. Suppose a
+# validation takes 10 s. Its half-life is 1000 s, so 2.5 s of it are still remembered after 2000 s.
+# The limit is then 5 * 2.5 s = 12.5 s, and a validation that recurs by then stays within it.
+HALF_LIFE_FACTOR = 100.0
+
 _Reporter = TypeVar("_Reporter", bound=Hashable)
+
+
+def limit_for(longest_s: float, factor: float, floor_s: float) -> float:
+    """Return the time limit for intervals of which the longest recent one took `longest_s`."""
+    return max(floor_s, factor * longest_s)
+
+
+def decayed(longest_s: float, after_s: float) -> float:
+    """Return the remembered interval `longest_s` after it has decayed for `after_s` seconds."""
+    if longest_s <= 0.0:
+        return 0.0
+    half_lives = max(after_s / (HALF_LIFE_FACTOR * longest_s), 0.0)
+    return float(longest_s * 0.5**half_lives)
+
+
+class Peak:
+    """The longest recent interval. It fades, so that one slow step does not count for good."""
+
+    def __init__(self, length_s: float = 0.0) -> None:
+        self._length_s = length_s
+        # When the interval began to fade. A given `length_s` does so from the first `note` on.
+        self._since: float | None = None
+
+    def seconds_at(self, now: float) -> float:
+        """Return how much of the interval is still remembered."""
+        age_s = 0.0 if self._since is None else now - self._since
+        return decayed(self._length_s, age_s)
+
+    def note(self, length_s: float, now: float) -> None:
+        """Record an interval that has just ended."""
+        if length_s >= self.seconds_at(now):
+            self._length_s = length_s
+            self._since = now
+        elif self._since is None:
+            self._since = now
 
 
 class LearnedLimit(Generic[_Reporter]):
@@ -36,7 +81,7 @@ class LearnedLimit(Generic[_Reporter]):
 
     def seconds(self, factor: float, floor_s: float) -> float:
         """Return the limit. Without reports it is the floor."""
-        return max(floor_s, factor * self._longest_s)
+        return limit_for(self._longest_s, factor, floor_s)
 
     def note(self, reporter: _Reporter, longest_s: float) -> None:
         """Replace the report of one process. This takes O(1) unless the longest report shrinks."""

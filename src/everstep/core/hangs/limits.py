@@ -5,7 +5,7 @@ There is a limit for each kind of interval: for each *section* (a named part of 
 sources:
 
 - A *learned* limit is by default five times the longest interval that a rank remembers
-  (learning.py). That memory decays over time (`decayed`), so a single slow step is forgotten.
+  (learning.py). That memory fades over time, so a single slow step is forgotten.
 - A *given* limit comes from the user, in the agent's settings.
 - A *calculated* limit comes from a script's own measurements, with a RankMonitorClient
   (monitor/client.py).
@@ -17,21 +17,11 @@ Otherwise the given limit applies, and without a given limit the learned one.
 import dataclasses
 from collections.abc import Hashable, Iterable, Mapping
 
-from everstep.core.hangs.learning import LearnedLimit
+from everstep.core.hangs.learning import INTERVALS_MIN, LearnedLimit
 
 # Each kind of interval has a key. The key of a section is its name, which may not begin with "<".
 HEARTBEAT = "<heartbeat>"
 OUTSIDE = "<outside>"
-
-# Learning skips a process's first intervals of each kind. They include compilation, the filling of
-# caches and the first allocations.
-WARM_UP = 3
-# A limit is learned once one rank has seen this many intervals after its warm-up.
-INTERVALS_MIN = 16
-# The half-life of a remembered interval, as a multiple of the interval's length. Suppose a
-# validation takes 10 s. Its half-life is 1000 s, so 2.5 s of it are still remembered after 2000 s.
-# The limit is then 5 * 2.5 s = 12.5 s, and a validation that recurs by then stays within it.
-HALF_LIFE_FACTOR = 100.0
 
 
 def is_section(key: str) -> bool:
@@ -81,7 +71,7 @@ class Limits:
 
         With `is_hard_to_predict`, a learned limit is at least `mixed_floor_s`. The caller sets it
         in two cases: the section holds arbitrary code, or the process is still in that section's
-        warm-up (see WARM_UP). That floor does not apply if the key has a calculated limit.
+        warm-up (learning.py). That floor does not apply if the key has a calculated limit.
         """
         policy = self._policy
         learned = self._learned.get(key)
@@ -171,11 +161,3 @@ def merge(into: dict[str, Observed], more: Iterable[tuple[str, Observed]]) -> No
             into[key] = new
         else:
             into[key] = Observed(max(new.count, old.count), max(new.longest_s, old.longest_s))
-
-
-def decayed(longest_s: float, after_s: float) -> float:
-    """Return the remembered interval `longest_s` after it has decayed for `after_s` seconds."""
-    if longest_s <= 0.0:
-        return 0.0
-    half_lives = max(after_s / (HALF_LIFE_FACTOR * longest_s), 0.0)
-    return float(longest_s * 0.5**half_lives)

@@ -9,7 +9,7 @@ no steps either. So a stall is at first only reported, and `--restart-on-hang` a
   one poll to the next, or if it does I/O. A rank that hangs does neither.
 - The stall has lasted OVERDUE_BUSY_S, however busy the ranks are.
 
-The limit is learned as in limits.py: a safety factor times the longest recent pause between steps,
+The limit is learned (learning.py): a safety factor times the longest recent pause between steps,
 and at least `floor_s` (10 seconds by default). Learning takes WARM_UP + INTERVALS_MIN steps. Until
 then the limit is at least LEARNING_FACTOR * `floor_s`, and the first case above does not apply.
 """
@@ -20,7 +20,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from everstep.core.hangs.limits import INTERVALS_MIN, WARM_UP, decayed
+from everstep.core.hangs.learning import INTERVALS_MIN, WARM_UP, Peak, limit_for
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
 from everstep.core.status.node_news import Stall
 
@@ -74,10 +74,7 @@ class StallJudge:
         self._polled_at: float | None = None
         self._stepped: dict[str, LastStep] = {}
         self._without_step_s: dict[str, float] = {}
-        # The longest pause between steps, and when it ended. The older it gets, the shorter it is
-        # taken to be (`decayed`), so that one slow step does not raise the limit for good.
-        self._peak_s = 0.0
-        self._peak_at = 0.0
+        self._longest_pause = Peak()
         self._longest_in_warm_up_s = 0.0
         self._limit_s = LEARNING_FACTOR * policy.floor_s
         # What `judge` got at the previous poll, and for how long no rank has stepped or been busy.
@@ -131,23 +128,20 @@ class StallJudge:
         pause_s = after.at - before.at
         if before.steps < WARM_UP:
             self._longest_in_warm_up_s = max(self._longest_in_warm_up_s, pause_s)
-        elif pause_s >= decayed(self._peak_s, after.at - self._peak_at):
-            self._peak_s = pause_s
-            self._peak_at = after.at
+        else:
+            self._longest_pause.note(pause_s, after.at)
 
     @property
     def _is_learned(self) -> bool:
         return self.steps >= WARM_UP + INTERVALS_MIN
 
     def _learned_limit_s(self, now: float) -> float:
-        policy = self._policy
-        longest_s = decayed(self._peak_s, now - self._peak_at)
-        if self._is_learned:
-            return max(policy.floor_s, policy.safety_factor * longest_s)
-        return max(
-            LEARNING_FACTOR * policy.floor_s,
-            policy.safety_factor * max(longest_s, self._longest_in_warm_up_s),
-        )
+        longest_s = self._longest_pause.seconds_at(now)
+        floor_s = self._policy.floor_s
+        if not self._is_learned:
+            longest_s = max(longest_s, self._longest_in_warm_up_s)
+            floor_s *= LEARNING_FACTOR
+        return limit_for(longest_s, self._policy.safety_factor, floor_s)
 
     def judge(self, samples: Mapping[str, RankSample]) -> Stall | None:
         """Record the ranks' current stacks and I/O. Return a Stall if a rank is past the limit."""

@@ -16,12 +16,11 @@ values that belong together are kept in a tuple, which is replaced in one assign
 
 import dataclasses
 
+from everstep.core.hangs.learning import WARM_UP
 from everstep.core.messages import BETWEEN, EVALUATION, LOADING, MODEL, SCRIPT_ACTIVITIES, Activity
 from everstep.core.status.full_pace import FullPace
 from everstep.core.status.ledger import Account, JobTime, Ledger
 
-# The first steps of a process compile, allocate and fill caches. They say nothing about later ones.
-STEPS_WARM_UP = 3
 # `longest_s` shrinks by this factor after each stretch of computing. So one slow step is forgotten
 # after a few hundred steps.
 LONGEST_DECAY = 0.99
@@ -91,7 +90,7 @@ class Stopwatch:
         # A stretch of computing ends here.
         if not self._had_section:
             stretch_s = now - since
-            if self.steps > STEPS_WARM_UP:
+            if self.steps > WARM_UP:
                 self.longest_s = max(stretch_s, self.longest_s * LONGEST_DECAY)
             self._longest_in_step_s = max(stretch_s, self._longest_in_step_s)
         self._had_section = bool(self._sections)
