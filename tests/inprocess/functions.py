@@ -29,7 +29,7 @@ def _sleep(seconds: float) -> None:
 
 
 def _sum_of_ranks() -> int:
-    """The first collective of an attempt."""
+    """The first collective of a call."""
     dist.init_process_group("gloo")
     ranks = torch.tensor(float(dist.get_rank()))
     dist.all_reduce(ranks)
@@ -71,7 +71,7 @@ FAULTS: dict[str, Callable[[], object]] = {
 
 
 def go_through(say: Say, faults: list[tuple[int, str]], **options: Any) -> Any:
-    """Attempt i meets faults[i]: on that rank, by the number that it was started with. The last one trains."""
+    """In call i, the rank with that original number meets faults[i]. The last call trains."""
 
     @es.restartable(max_restarts=len(faults), **options)
     def train(attempt: es.Attempt) -> tuple[int, int, int]:
@@ -90,7 +90,7 @@ def go_through(say: Say, faults: list[tuple[int, str]], **options: Any) -> Any:
 
 
 def keep_its_store(say: Say, port: int) -> int:
-    """Rank 0 keeps a store of the script's own; in the second attempt it is there long before rank 1."""
+    """Rank 0 keeps the script's own store, and begins the second call long before rank 1."""
     kept = []
 
     @es.restartable()
@@ -306,7 +306,7 @@ def fail_always(say: Say) -> None:
 
 
 def train_as_group(say: Say, steps: int) -> float:
-    """Group 1 raises in its first attempt, and hangs in its second, while group 0 trains on."""
+    """Group 1 raises in its first call, and hangs in its second, while group 0 trains on."""
 
     @es.restartable(hang_timeout_s=None)
     def train(attempt: es.Attempt) -> float:
@@ -328,7 +328,7 @@ def train_as_group(say: Say, steps: int) -> float:
                     _sleep(0.02)
                 elif manager.current_step() == begun_at + 20 and attempt.number < 2:
                     FAULTS["sleeps" if attempt.number else "raises"]()
-        say("attempt", attempt.number, begun_at)
+        say("call", attempt.number, begun_at)
         return float(model.weight.sum())
 
     return train()

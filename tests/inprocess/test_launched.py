@@ -231,7 +231,7 @@ import torch
 import everstep as es
 from tests.kit.loop import make_step, sgd, wrap
 
-net = torch.nn.Linear(4, 1)  # made once, and wrapped anew in each attempt
+net = torch.nn.Linear(4, 1)  # made once, and wrapped again in each call
 
 @es.restartable()
 def train(attempt):

@@ -2,14 +2,14 @@
 
 No process is restarted. The idea comes from `inprocess.Wrapper` in NVIDIA's resiliency extension.
 
-In this file an *attempt* is one call of the function on all ranks. A small server (meeting.py)
-makes the ranks begin and end each attempt together, by the rules in core/restarts/calls.py.
-interrupt.py ends a running function. attempt_store.py has the store from which the function makes
-its process groups.
+A *call* is one run of the function on all ranks. Scripts know it as an `Attempt`.
+A small server (meeting.py) makes the ranks begin and end each call together, by the rules in
+core/restarts/calls.py. interrupt.py ends a running function. call_store.py has the store from which
+the function makes its process groups.
 
 Each rank sends the server `Ready`, and gets `Begin`. Rank 0 then sends the store's address in
 `StoreAt`, which the server passes on. Each rank calls the function, and sends `Finished` or
-`Failed`. The server sends `End` to end a failed attempt, and `Over` when no attempt will follow.
+`Failed`. The server sends `End` to end a failed call, and `Over` when no call will follow.
 `Over` has an empty `why` if every rank has finished, and otherwise says what went wrong.
 """
 
@@ -49,7 +49,7 @@ from everstep.core.restarts.calls import (
 from everstep.core.types import host_and_port, joined
 from everstep.errors import ConfigError, NotRestarted
 from everstep.inprocess import leftovers
-from everstep.inprocess.attempt_store import AttemptStore
+from everstep.inprocess.call_store import CallStore
 from everstep.inprocess.interrupt import Interrupted, Interrupter
 from everstep.inprocess.meeting import Meeting, meet
 from everstep.inprocess.restart_log import (
@@ -68,12 +68,12 @@ _log = logging.getLogger("everstep.restartable")
 _Result = TypeVar("_Result")
 _Message = TypeVar("_Message")
 
-# This is the rank of a process that takes no part in an attempt.
+# This is the rank of a process that takes no part in a call.
 SPARE = -1
 # torch numbers its process groups, and the ranks publish their addresses in the store under the
-# group's number. If an attempt reused a number, its ranks could read an earlier attempt's
-# addresses. So attempt n numbers its groups from n * GROUPS_PER_ATTEMPT_MAX on.
-GROUPS_PER_ATTEMPT_MAX = 1_000_000
+# group's number. If a call reused a number, its ranks could read an earlier call's
+# addresses. So call n numbers its groups from n * GROUPS_PER_CALL_MAX on.
+GROUPS_PER_CALL_MAX = 1_000_000
 # The server's timeout for ending the function is this much longer than the rank's own timeout. The
 # rank's timeout should expire first, because the rank can report more about the cause.
 SERVER_GRACE_S = 5.0
@@ -177,7 +177,7 @@ class restartable:  # noqa: N801  # used like a function
         position = names.index("attempt") if "attempt" in names else None
 
         @functools.wraps(function)
-        def call(*args: object, **kwargs: object) -> _Result:
+        def invoke(*args: object, **kwargs: object) -> _Result:
             def call_once(attempt: Attempt) -> _Result:
                 if position is None:
                     return function(*args, **kwargs)
@@ -188,11 +188,11 @@ class restartable:  # noqa: N801  # used like a function
 
             return cast(_Result, _Run(self, call_once).run())
 
-        return call
+        return invoke
 
 
 class _Run:
-    """One invocation of a restartable function by the script, with all its attempts.
+    """One invocation of a restartable function by the script, with all its calls.
 
     Only `_send`, `_on_message` and `_call_abort` may run on another thread than the main one.
     """
@@ -202,20 +202,21 @@ class _Run:
         self._function = function
         # This holds the RANK and WORLD_SIZE that the process was started with.
         self._group = own_group()
-        self._attempt = Attempt(first_rank=self._group.rank)
+        # This describes the latest call. The script's function and its hooks get it.
+        self._call = Attempt(first_rank=self._group.rank)
         self._inbox: queue.SimpleQueue[ToRank] = queue.SimpleQueue()
         self._meeting: Meeting | None = None
 
         # The ranks read the server's port from the TCPStore at MASTER_ADDR and MASTER_PORT, which
         # this rank may host. This reference keeps that store alive for slower ranks. It is dropped
-        # in `_find_store`, when an attempt begins in which this rank is not a spare.
+        # in `_find_store`, when a call begins in which this rank is not a spare.
         self._launchers_store: object = None
-        self._store = AttemptStore()
+        self._store = CallStore()
 
-        # What this rank's function raised in the last attempt, and when that attempt ended.
+        # What this rank's function raised in the last call, and when that call ended.
         self._error: BaseException | None = None
         self._ended_at = time.monotonic()
-        # `_warn_of_threads` skips these: they existed before the call, or were reported already.
+        # `_warn_of_threads` skips these: they are older than the first call, or were reported.
         self._known_threads = set(threading.enumerate())
         self._interrupter = Interrupter(
             hang_timeout_s=options.hang_timeout_s,
@@ -225,7 +226,7 @@ class _Run:
         )
 
     def run(self) -> object:
-        """Make attempts until one succeeds. Return the function's result, or None on a spare."""
+        """Make calls until one succeeds. Return the function's result, or None on a spare."""
         if dist.is_initialized():
             raise ConfigError(
                 "a restartable function makes its own process groups: "
@@ -242,26 +243,26 @@ class _Run:
             stack.enter_context(self._interrupter)
             self._meeting, self._launchers_store = meet(self._group, terms, self._on_message)
             stack.enter_context(contextlib.closing(self._meeting))
-            # Each attempt sets RANK and WORLD_SIZE. This restores them at the end.
+            # Each call sets RANK and WORLD_SIZE. This restores them at the end.
             stack.enter_context(restored_rank())
-            # This makes a plain `init_process_group()` use the attempt's store.
+            # This makes a plain `init_process_group()` use the call's store.
             stack.enter_context(override_env_rendezvous(self._store_for_process_group))
-            # Freeze all existing objects, so that garbage collections between attempts skip them.
+            # Freeze all existing objects, so that garbage collections between calls skip them.
             stack.callback(gc.unfreeze)
             gc.freeze()
             while True:
-                was_last, result = self._make_attempt()
+                was_last, result = self._make_call()
                 if was_last:
                     return result
                 try:
                     self._clean_up()
                 except Exception:
-                    # Log what the function has raised, since no next attempt will log it.
-                    log_failure(logging.ERROR, self._attempt.number, self._error)
+                    # Log what the function has raised, since no next call will log it.
+                    log_failure(logging.ERROR, self._call.number, self._error)
                     raise
 
-    def _make_attempt(self) -> tuple[bool, object]:
-        """Make one attempt. Return whether it was the last, and what the function has returned."""
+    def _make_call(self) -> tuple[bool, object]:
+        """Make one call. Return whether it was the last, and what the function has returned."""
         self._send(Ready())
         begin = self._receive(Begin)
         self._explain_restart(begin)
@@ -271,7 +272,7 @@ class _Run:
         try:
             result = self._interrupter.call(functools.partial(self._take_part, begin))
         except Interrupted:
-            # No `Failed` is sent here. Either the server has ended the attempt itself, or the
+            # No `Failed` is sent here. Either the server has ended the call itself, or the
             # interrupter has reported the cause through `on_failure`.
             return False, None
         except BaseException as error:
@@ -288,18 +289,18 @@ class _Run:
         has_failed_elsewhere = isinstance(self._receive(Over, End), End)
         if has_failed_elsewhere:
             return False, None
-        self._options.completion(self._attempt)
+        self._options.completion(self._call)
         if clean_exit is not None:
             raise clean_exit
         return True, result
 
     def _explain_restart(self, begin: Begin) -> None:
-        """Log why there is another attempt, or raise if no restart is left."""
+        """Log why there is another call, or raise if no restart is left."""
         if begin.number == 0:
             return
         limit = self._options.max_restarts
         group = self._group
-        # The culprit is the rank whose failure ended the attempt. Other errors are consequences.
+        # The culprit is the rank whose failure ended the call. Other errors are consequences.
         is_culprit = begin.culprit == group.rank
         if limit is not None and begin.number > limit:
             if is_culprit and self._error is not None:
@@ -307,11 +308,11 @@ class _Run:
             cause = cause_of_restart(begin, group.size)
             raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
         level = logging.ERROR if is_culprit else logging.DEBUG
-        log_failure(level, self._attempt.number, self._error)
+        log_failure(level, self._call.number, self._error)
         log_restart(begin, rank=group.rank, size=group.size, limit=limit, ended_at=self._ended_at)
 
     def _take_part(self, begin: Begin) -> object:
-        """Set up this rank's place in the attempt, and call the function unless it is a spare."""
+        """Set up this rank's place in the call, and call the function unless it is a spare."""
         options = self._options
         first_rank = self._group.rank
         order = tuple(options.rank_assignment(begin.ranks))
@@ -323,7 +324,7 @@ class _Run:
             )
         rank = order.index(first_rank) if first_rank in order else SPARE
         self._find_store(rank, len(order))
-        self._attempt = Attempt(
+        self._call = Attempt(
             number=begin.number,
             rank=rank,
             world_size=len(order),
@@ -334,12 +335,12 @@ class _Run:
         if rank == SPARE:
             return None
         set_rank(rank, len(order))
-        number_process_groups(begin.number * GROUPS_PER_ATTEMPT_MAX)
-        options.initialize(self._attempt)
-        return self._function(self._attempt)
+        number_process_groups(begin.number * GROUPS_PER_CALL_MAX)
+        options.initialize(self._call)
+        return self._function(self._call)
 
     def _find_store(self, rank: int, world_size: int) -> None:
-        """Host the store of this attempt on rank 0, and connect the other ranks to it."""
+        """Host the store of this call on rank 0, and connect the other ranks to it."""
         if rank == 0:
             assert self._meeting is not None
             self._launchers_store = None
@@ -352,21 +353,21 @@ class _Run:
             self._launchers_store = None
             self._store.connect(store_address)
         # The interrupter needs these to break off an `init_process_group` that is still waiting. A
-        # spare has none to break off. Its port is 0, or that of an earlier attempt's store.
+        # spare has none to break off. Its port is 0, or that of an earlier call's store.
         _, store_port = self._store.address
         self._interrupter.connections.store_port = store_port
         self._interrupter.connections.world_size = world_size
 
-        # Each attempt counts its own calls of `init_process_group`.
+        # Each call counts from 0 how often `init_process_group` uses the store.
         self._store.uses = 0
 
     def _store_for_process_group(self) -> tuple[Store, int, int]:
         """Return the store, the rank and the world size for the script's `init_process_group`."""
-        attempt = self._attempt
-        return self._store.for_process_group(attempt.number), attempt.rank, attempt.world_size
+        call = self._call
+        return self._store.for_process_group(call.number), call.rank, call.world_size
 
     def _clean_up(self) -> None:
-        """Free all that the failed attempt left behind, except what the script keeps on purpose."""
+        """Free all that the failed call left behind, except what the script keeps on purpose."""
         self._ended_at = time.monotonic()
         # `begin_clean_up` makes all collectives fail, and sets a deadline: the process ends if this
         # method takes longer than `end_timeout_s`.
@@ -380,15 +381,15 @@ class _Run:
         here.end_all()
         groups = destroy_process_groups()
         leftovers.clear_frames(self._error)
-        attempt = dataclasses.replace(self._attempt, error=self._error)
-        self._options.finalize(attempt)
+        call = dataclasses.replace(self._call, error=self._error)
+        self._options.finalize(call)
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             # This raises if a CUDA error has made the GPU unusable for this process.
             torch.cuda.synchronize()
         leftovers.collect_garbage()
         self._free_groups(groups)
         self._warn_of_threads()
-        self._options.health_check(attempt)
+        self._options.health_check(call)
         self._interrupter.finish_clean_up()
 
     def _free_groups(self, groups: list[object]) -> None:
@@ -401,7 +402,7 @@ class _Run:
         # The thread is not a daemon, because it must finish before the interpreter shuts down.
         freeing = threading.Thread(target=groups.clear, name="everstep-restartable-groups")
         freeing.start()
-        # If the script made its own store, the next attempt will make one on the same port. Wait
+        # If the script made its own store, the next call will make one on the same port. Wait
         # until the old store is freed, so that no rank connects to it by mistake.
         if used_scripts_store:
             freeing.join()
@@ -414,7 +415,7 @@ class _Run:
         if new:
             self._known_threads.update(new)
             names = ", ".join(thread.name for thread in new)
-            _log.warning("threads of attempt %d still run: %s", self._attempt.number, names)
+            _log.warning("threads of attempt %d still run: %s", self._call.number, names)
 
     def _send(self, message: FromRank) -> None:
         assert self._meeting is not None
@@ -429,7 +430,7 @@ class _Run:
         self._inbox.put(message)
 
     def _receive(self, *kinds: type[_Message]) -> _Message:
-        """Return the next message of these kinds. Skip others, which are for an earlier attempt.
+        """Return the next message of these kinds. Skip others, which are for an earlier call.
 
         Raises NotRestarted if an `Over` message with a reason arrives.
         """
@@ -442,7 +443,7 @@ class _Run:
 
     def _call_abort(self) -> None:
         try:
-            self._options.abort(self._attempt)
+            self._options.abort(self._call)
         except Exception:
             # The script's hook may raise anything. The function is ended all the same.
             _log.exception("the abort hook has failed")

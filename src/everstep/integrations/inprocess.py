@@ -155,12 +155,12 @@ class Wrapper:
             name for name, kind in hints if CallWrapper in (kind, *typing.get_args(kind))
         ]
         # The `terminate` hook needs the latest Attempt. The list is empty before the first call.
-        latest_attempt: list[Attempt] = []
+        latest_call: list[Attempt] = []
 
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
             def run_once(attempt: Attempt) -> Any:
-                latest_attempt[:] = [attempt]
+                latest_call[:] = [attempt]
                 bound = inspect.signature(function).bind_partial(*args, **kwargs)
                 bound.arguments |= {name: CallWrapper(attempt) for name in wrapper_arguments}
                 return function(*bound.args, **bound.kwargs)
@@ -168,8 +168,8 @@ class Wrapper:
             try:
                 return self._restartable(run_once)()
             except BaseException:
-                if latest_attempt:
-                    _adapt_hook(self._terminate)(latest_attempt[0])
+                if latest_call:
+                    _adapt_hook(self._terminate)(latest_call[0])
                 raise
 
         return call
