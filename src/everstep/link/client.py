@@ -40,7 +40,7 @@ from everstep.link.traffic import Traffic
 from everstep.net import fork_guard
 from everstep.net.tcp_options import set_tcp_options
 
-# An attempt to connect gets at least this long. A shorter one could only time out, and would hide
+# A try to connect gets at least this long. A shorter one could only time out, and would hide
 # the real error. So the wait for the first link may exceed its timeout by this much.
 DIAL_TIMEOUT_MIN_S = 1.0
 
@@ -221,10 +221,10 @@ class LinkClient(Generic[MessageT]):
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
             while not self._is_stopping:
                 began_at = time.monotonic()
-                await self._attempt(session, first_wait)
+                await self._try_link(session, first_wait)
                 now = time.monotonic()
                 if self._has_ever_opened:
-                    # The time since `began_at` covers the attempt, and the life of its link if any.
+                    # The time since `began_at` covers the try, and the life of its link if any.
                     if now - began_at > STABLE_LINK_S:
                         backoff.reset()
                     await asyncio.sleep(backoff.next_pause_s(self._target))
@@ -233,9 +233,9 @@ class LinkClient(Generic[MessageT]):
                     pause_s = backoff.next_pause_s(self._target)
                     await asyncio.sleep(min(pause_s, first_wait.next_deadline - now))
 
-    async def _attempt(self, session: aiohttp.ClientSession, first_wait: FirstLinkWait) -> None:
+    async def _try_link(self, session: aiohttp.ClientSession, first_wait: FirstLinkWait) -> None:
         """Try to open and serve one link, and log a failure. Raises if it is futile to retry."""
-        # An attempt at the first link is cut short when it is time to warn or to give up.
+        # A try at the first link is cut short when it is time to warn or to give up.
         soft_deadline = None if self._has_ever_opened else first_wait.next_deadline
         try:
             await self._connect_once(session, soft_deadline)
@@ -257,7 +257,7 @@ class LinkClient(Generic[MessageT]):
                 error, aiohttp.ClientConnectorError | aiohttp.ServerTimeoutError
             )
             if could_not_connect:
-                # Under failover, the next attempts also try the doors that we know of.
+                # Under failover, the next tries also dial the doors that we know of.
                 self._target = with_doors(self._target, self._doors)
 
     def _warn_or_give_up(self, first_wait: FirstLinkWait, now: float) -> None:
@@ -325,7 +325,7 @@ class LinkClient(Generic[MessageT]):
         self._handler.on_close(detail)
 
     def _begin_stop(self) -> None:
-        """End the open link in good order, or cancel the attempts to connect if none is open."""
+        """End the open link in good order, or stop trying to connect if none is open."""
         self._is_stopping = True
         was_link_open = self._traffic.stop()
         if not was_link_open and self._connect_task is not None:

@@ -17,7 +17,7 @@ from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link import auth, codec, pem_files
 from everstep.settings import addresses
 
-# This covers one connection attempt: TCP, TLS and the WebSocket handshake.
+# This covers one try to connect: TCP, TLS and the WebSocket handshake.
 CONNECT_TIMEOUT_S = 5.0
 # The ping interval when there are several lighthouses. If no pong arrives within half an interval,
 # the connection is closed, since another lighthouse may lead by then.
@@ -44,7 +44,7 @@ class LinkTarget:
 
     url: str
     credentials: auth.Credentials
-    # How long a link keeps trying to open, over all attempts. An HTTP request has this timeout too.
+    # How long a link keeps trying to open, over all tries. An HTTP request has this timeout too.
     connect_timeout_s: float = 30.0
     # The option or environment variable that `url` came from, for error messages.
     named_by: str = "EVERSTEP_LIGHTHOUSE"

@@ -1,6 +1,6 @@
 """Logs why a client has no *link*, its connection to the lighthouse, without repeating itself.
 
-`LinkClient` (client.py) reports each opened link, each lost link and each failed attempt here, on
+`LinkClient` (client.py) reports each opened link, each lost link and each failed try here, on
 the link's thread. People get one warning if a lost link stays down, and one when it is back.
 """
 

@@ -3,7 +3,7 @@
 When a network path silently drops packets, TCP notices it only after a quarter of an hour. Until
 then the two groups on that path wait, and all others wait for them. The lighthouse (the job's
 coordinating server) sees every group waiting, and cannot tell which is cut off. But a reachable
-host answers a connection attempt at once, whatever its processes do. So a waiting group *probes*
+host answers a try to connect at once, whatever its processes do. So a waiting group *probes*
 each peer, by trying to open a TCP connection to it.
 """
 
@@ -22,7 +22,7 @@ PROBE_TIMEOUT_MIN_S = 3.5
 # With more groups than this, only the peers whose rank is 1, 2, 4, 8 and so on away from ours are
 # probed, in both directions around the ring. That includes our two neighbours in a ring allreduce.
 PROBES_MAX = 64
-# A connection attempt that fails with one of these errors has got no answer from the host.
+# A try to connect that fails with one of these errors has got no answer from the host.
 NO_ANSWER_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 
 

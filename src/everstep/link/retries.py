@@ -1,6 +1,6 @@
 """When and where a client tries again to open its *link*, the connection to the lighthouse.
 
-`LinkClient` (client.py) pauses between its attempts, and the pauses grow. It waits for its first
+`LinkClient` (client.py) pauses between its tries, and the pauses grow. It waits for its first
 link only for the target's connect timeout. Once it has had a link, it tries without a time limit.
 """
 
@@ -11,7 +11,7 @@ import time
 from everstep.link.dial import LinkTarget
 from everstep.link.outage_log import WARN_AFTER_S
 
-# The pause between connection attempts begins at RETRY_FIRST_S and doubles up to RETRY_MAX_S.
+# The pause between tries to connect begins at RETRY_FIRST_S and doubles up to RETRY_MAX_S.
 RETRY_FIRST_S = 0.02
 RETRY_MAX_S = 2.0
 # This replaces RETRY_MAX_S if the client knows several addresses. A lighthouse that takes over
@@ -29,7 +29,7 @@ class FirstLinkWait:
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self.give_up_at = time.monotonic() + timeout_s
-        # The deadline that comes next. Attempts and pauses are cut short at it.
+        # The deadline that comes next. Tries and pauses are cut short at it.
         self.next_deadline = min(self.give_up_at, time.monotonic() + WARN_AFTER_S)
 
     def restart(self) -> None:
@@ -45,7 +45,7 @@ class FirstLinkWait:
 
 
 class Backoff:
-    """The length of the pauses between attempts."""
+    """The length of the pauses between tries."""
 
     def __init__(self) -> None:
         self._backoff_s = RETRY_FIRST_S
