@@ -3,12 +3,14 @@
     python bench/live_recovery.py [--mib 1024] [--times 5] [--donors 3] [--with torchft] [--series 0] [--json]
     python bench/live_recovery.py --only returns [--transfers 1 10 50] [--with torchft]
 
-All in one run, on loopback, each figure the median of --times rounds in which the candidates take turns.
+All is measured in one run, on loopback. Each figure is the median of --times repetitions, in which
+the candidates take turns.
 
     bare         a plain socket copy into touched memory, no digests: what the machine can do
     bare tuned   the same, its sender's socket with the options that ours has on one host
     one, three   Everstep from one donor and from --donors, into the joiner's own tensors, every digest verified;
-                 from one again in the same round, which shows how far two measurements of the same thing are apart
+                 from one again in the same repetition, which shows how far two measurements of the
+                 same thing are apart
     group        Everstep over a process group from one donor, the building of the group included
     growth       MiB by which the receiver's memory grew beyond the state, at its peak
     slow reader  the median step of a donor while somebody reads its snapshot with 64 KiB/s, over that without
@@ -255,12 +257,12 @@ def _mean_ratio(
 
 
 def _ratio(theirs: list[float], ours: list[float]) -> float:
-    """How many times as fast, the median over the rounds."""
+    """Return how many times as fast ours is, as the median over the repetitions."""
     return statistics.median(their / our for their, our in zip(theirs, ours, strict=True))
 
 
 def _quartiles(theirs: list[float], ours: list[float]) -> tuple[float, float]:
-    """Of the same: between these are half of the rounds."""
+    """Return the two ratios between which half of the repetitions lie."""
     ratios = [their / our for their, our in zip(theirs, ours, strict=True)]
     low, _, high = (
         statistics.quantiles(ratios, n=4, method="inclusive") if len(ratios) > 1 else ratios * 3
@@ -391,7 +393,7 @@ def tell(result: dict[str, Any], options: argparse.Namespace) -> None:
     print(f"\n{'':>40}  measured  aim   at least (at most)")
     for what, measured, aim, least in rows:
         print(f"{what:>40}  {measured:>8}  {aim:>4}  {least:>4}")
-    print("\nhow much a second measurement of the same differs; half of the rounds are between")
+    print("\nhow much a second measurement of the same differs; half of the ratios are between")
     for what, key, of in (
         (f"{options.donors} donors, of one", "of_one_quartiles", "of_one"),
         ("one donor again, of one", "one_again_quartiles", "one_again_of_one"),

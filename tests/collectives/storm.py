@@ -1,6 +1,6 @@
 """Kills and aborts at random instants in the middle of several allreduces: every survivor must go on, and soon.
 
-`python -m tests.collectives.storm SECONDS [SEED]` says how long survivors took, round by round at their slowest.
+`python -m tests.collectives.storm SECONDS [SEED]` says how long the slowest survivors took.
 """
 
 import random
@@ -23,7 +23,7 @@ GOES_ON_WITHIN_S = 5.0
 
 
 def storm(seconds: float, seed: int) -> list[float]:
-    """Of each round: how long the slowest survivor took to be in a group again. Fails when one cannot."""
+    """Return how long the slowest survivor took to join each new group. Fail if one cannot."""
     rng = random.Random(seed)
     took: list[float] = []
     with ExitStack() as stack:
@@ -41,7 +41,7 @@ def storm(seconds: float, seed: int) -> list[float]:
                 victims = _strike(rng, group, seq)
                 running = configured
             else:
-                _all_went_on(group, configured, f"seed {seed} round {seq}", took)
+                _all_went_on(group, configured, f"seed {seed} quorum {seq}", took)
                 sizes = rng.choice(SIZES)
                 running = [m.begin("reduce_several", sizes) for m in group]
                 victims = _strike(rng, group, seq)

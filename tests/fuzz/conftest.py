@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.fuzz import rounds
+from tests.fuzz import cases
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    rounds.share_time(
+    cases.share_time(
         sum(1 for item in items if item.get_closest_marker("soak") and "tests/fuzz" in item.nodeid)
     )

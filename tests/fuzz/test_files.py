@@ -15,8 +15,8 @@ from everstep.lighthouse.journal_formats import encode_file
 from everstep.settings.config import job_token, manager_settings
 from everstep.settings.hosts import lighthouse_url
 from everstep.settings.tokens import read_token_file
+from tests.fuzz.cases import Fuzz, cases
 from tests.fuzz.damage import packed, spoiled
-from tests.fuzz.rounds import Fuzz, rounds
 
 RECORDS = tuple(
     JournalRecord(
@@ -39,7 +39,7 @@ def written(folder: Path) -> bytes:
     return path.read_bytes()
 
 
-@rounds(120)
+@cases(120)
 def test_a_damaged_journal_is_its_record_none_or_a_config_error(fuzz: Fuzz, tmp_path: Path) -> None:
     valid, path = written(tmp_path), tmp_path / "job-job.journal"
 
@@ -57,7 +57,7 @@ def test_a_damaged_journal_is_its_record_none_or_a_config_error(fuzz: Fuzz, tmp_
     fuzz(holds)
 
 
-@rounds(100)
+@cases(100)
 def test_a_whole_record_of_any_content_is_a_record_or_a_config_error_and_stops_no_start_otherwise(
     fuzz: Fuzz, tmp_path: Path
 ) -> None:
@@ -74,7 +74,7 @@ def test_a_whole_record_of_any_content_is_a_record_or_a_config_error_and_stops_n
     fuzz(holds)
 
 
-@rounds(60)
+@cases(60)
 def test_any_names_have_a_rank_order(fuzz: Fuzz) -> None:
     @given(
         st.lists(st.text(max_size=128) | st.text("0²³①٣१x", max_size=12), unique=True, max_size=4)
@@ -86,7 +86,7 @@ def test_any_names_have_a_rank_order(fuzz: Fuzz) -> None:
     fuzz(holds)
 
 
-@rounds(40)
+@cases(40)
 def test_a_token_file_of_any_content_is_a_token_or_a_config_error_without_it(
     fuzz: Fuzz, tmp_path: Path
 ) -> None:
@@ -116,7 +116,7 @@ def texts(*examples: str) -> st.SearchStrategy[str]:
     return damaged.map(lambda data: data.replace(b"\0", b"").decode("utf-8", "surrogateescape"))
 
 
-@rounds(80)
+@cases(80)
 def test_any_address_is_a_url_or_a_config_error(fuzz: Fuzz) -> None:
     @given(
         texts("host:1234", "http://[::1]:29400/prefix/", "https://lighthouse.example", "10.0.0.7")
@@ -132,7 +132,7 @@ def test_any_address_is_a_url_or_a_config_error(fuzz: Fuzz) -> None:
     fuzz(holds)
 
 
-@rounds(60)
+@cases(60)
 def test_any_environment_is_settings_or_a_config_error(fuzz: Fuzz) -> None:
     names = {
         "EVERSTEP_LIGHTHOUSE": texts("host:1234", "http://host"),

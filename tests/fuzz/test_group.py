@@ -34,8 +34,8 @@ from everstep.core.types import (
 from everstep.engine.header import ROW_NUMBERS, Contribution, StepHeader
 from everstep.errors import PeerLost, StepInterrupted
 from everstep.net.frames import LENGTH, frame
+from tests.fuzz.cases import Fuzz, cases
 from tests.fuzz.damage import packed, spoiled
-from tests.fuzz.rounds import Fuzz, rounds
 from tests.support.proven import accept_proven, proven
 
 DEADLINE_S = 10.0
@@ -52,7 +52,7 @@ def client_of(store: HostedStore) -> StoreClient:
     return connect_store(host_and_port(store.address), lambda: False)
 
 
-@rounds(120)
+@cases(120)
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
 def test_whatever_a_member_says_to_the_store_the_others_meet(
     fuzz: Fuzz, hosted: HostedStore
@@ -88,7 +88,7 @@ def test_whatever_a_member_says_to_the_store_the_others_meet(
     fuzz(holds)
 
 
-@rounds(80)
+@cases(80)
 def test_whatever_the_store_says_is_a_gathering_or_a_lost_peer(fuzz: Fuzz) -> None:
     valid = packed(st.from_type(Reply)).map(lambda payload: LENGTH.pack(len(payload)) + payload)  # type: ignore[arg-type]
 
@@ -114,7 +114,7 @@ def wires(rank: int, seq: int = 1) -> "contextlib.closing[Wires]":
     )
 
 
-@rounds(40)
+@cases(40)
 def test_whatever_strangers_say_to_members_that_connect_they_vote(fuzz: Fuzz) -> None:
     hellos = st.binary(min_size=48, max_size=90).map(
         lambda hello: len(hello).to_bytes(2, "big") + hello
@@ -141,7 +141,7 @@ def test_whatever_strangers_say_to_members_that_connect_they_vote(fuzz: Fuzz) ->
     fuzz(holds)
 
 
-@rounds(60)
+@cases(60)
 def test_any_address_of_a_member_is_connected_or_a_lost_peer(fuzz: Fuzz) -> None:
     hosts = st.sampled_from(
         ("127.0.0.1", "::1", "127.0.0.1\0x", "\xff\xfe", "..", "a" * 46, "127.0.0.1.")
@@ -155,7 +155,7 @@ def test_any_address_of_a_member_is_connected_or_a_lost_peer(fuzz: Fuzz) -> None
     fuzz(holds)
 
 
-@rounds(80)
+@cases(80)
 def test_a_vote_of_any_bytes_is_a_vote_a_lost_peer_or_called_out_of_turn(fuzz: Fuzz) -> None:
     @given(spoiled(st.just((1).to_bytes(8, "little") + (3).to_bytes(8, "little"))))
     def holds(said: bytes) -> None:
@@ -181,7 +181,7 @@ def test_a_vote_of_any_bytes_is_a_vote_a_lost_peer_or_called_out_of_turn(fuzz: F
 QUORUM = Quorum(QuorumId(1, 1), tuple(Member(MemberId(name, 1)) for name in "ab"))
 
 
-@rounds(80)
+@cases(80)
 def test_header_rows_of_any_numbers_are_contributions_or_a_remote_protocol_error(
     fuzz: Fuzz,
 ) -> None:

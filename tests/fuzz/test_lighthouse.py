@@ -17,8 +17,8 @@ from everstep.core.messages import Switch, ToLighthouse
 from everstep.lighthouse.app import Lighthouse
 from everstep.link import auth, codec
 from everstep.settings.config import LighthouseSettings
+from tests.fuzz.cases import Fuzz, cases
 from tests.fuzz.damage import packed, spoiled
-from tests.fuzz.rounds import Fuzz, rounds
 from tests.link.parties import TOKEN, Member, Party, beat, hello
 from tests.support.waiting import wait_until
 
@@ -101,7 +101,7 @@ def drained(sock: socket.socket, quiet_s: float = QUIET_S) -> bytes:
     return heard
 
 
-@rounds(50)
+@cases(50)
 def test_any_request_is_answered_without_an_error_of_the_server(
     fuzz: Fuzz, watched: Watched
 ) -> None:
@@ -122,7 +122,7 @@ def test_any_request_is_answered_without_an_error_of_the_server(
     fuzz(holds)
 
 
-@rounds(30)
+@cases(30)
 def test_any_job_group_and_cursor_of_a_request_is_answered_in_words(
     fuzz: Fuzz, watched: Watched
 ) -> None:
@@ -191,7 +191,7 @@ def opened(stranger: socket.socket, watched: Watched, job_id: str) -> bytes:
     )
 
 
-@rounds(40)
+@cases(40)
 def test_any_answer_to_the_challenge_ends_in_an_answer_or_a_close(
     fuzz: Fuzz, watched: Watched
 ) -> None:
@@ -209,7 +209,7 @@ def test_any_answer_to_the_challenge_ends_in_an_answer_or_a_close(
     fuzz(holds)
 
 
-@rounds(60)
+@cases(60)
 def test_any_frames_after_the_handshake_leave_other_jobs_alone(
     fuzz: Fuzz, watched: Watched
 ) -> None:
@@ -228,7 +228,7 @@ def test_any_frames_after_the_handshake_leave_other_jobs_alone(
     fuzz(holds)
 
 
-@rounds(30)
+@cases(30)
 def test_damaged_frames_in_its_own_job_leave_a_member_alone(fuzz: Fuzz, watched: Watched) -> None:
     undecodable = st.binary(min_size=1, max_size=60).map(
         lambda tail: masked(b"\x82\xa4type\xa5nobody" + tail)

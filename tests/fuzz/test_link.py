@@ -11,8 +11,8 @@ from everstep.core.messages import Refused, ToLighthouse, ToMember
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import LighthouseRefused
 from everstep.link import auth, codec
+from tests.fuzz.cases import Fuzz, cases
 from tests.fuzz.damage import HUGE, NESTS, packed, spoiled
-from tests.fuzz.rounds import Fuzz, rounds
 from tests.link.parties import TOKEN, beat, hello
 
 MessageT = TypeVar("MessageT", ToLighthouse, ToMember)
@@ -36,7 +36,7 @@ def said_of(decode: Callable[[bytes], MessageT], frame: bytes) -> tuple[str, Mes
         return str(error), None
 
 
-@rounds(200)
+@cases(200)
 def test_a_frame_from_a_member_is_a_message_or_a_remote_protocol_error(fuzz: Fuzz) -> None:
     @given(spoiled(TO_LIGHTHOUSE, SEEDS))
     def holds(frame: bytes) -> None:
@@ -47,7 +47,7 @@ def test_a_frame_from_a_member_is_a_message_or_a_remote_protocol_error(fuzz: Fuz
     fuzz(holds)
 
 
-@rounds(200)
+@cases(200)
 def test_a_frame_from_the_lighthouse_is_a_message_or_a_remote_protocol_error(fuzz: Fuzz) -> None:
     @given(spoiled(TO_MEMBER, SEEDS))
     def holds(frame: bytes) -> None:
@@ -58,7 +58,7 @@ def test_a_frame_from_the_lighthouse_is_a_message_or_a_remote_protocol_error(fuz
     fuzz(holds)
 
 
-@rounds(150)
+@cases(150)
 def test_no_damaged_answer_gets_past_the_server_and_every_verdict_can_be_read(fuzz: Fuzz) -> None:
     @given(spoiled(st.just(HANDSHAKES[1]) | packed(st.from_type(auth.Answer)), HANDSHAKES))
     def holds(frame: bytes) -> None:
@@ -73,7 +73,7 @@ def test_no_damaged_answer_gets_past_the_server_and_every_verdict_can_be_read(fu
     fuzz(holds)
 
 
-@rounds(100)
+@cases(100)
 def test_an_open_server_admits_or_refuses_any_answer_and_every_verdict_can_be_read(
     fuzz: Fuzz,
 ) -> None:
@@ -99,7 +99,7 @@ def test_an_open_server_admits_or_refuses_any_answer_and_every_verdict_can_be_re
     fuzz(holds)
 
 
-@rounds(150)
+@cases(150)
 def test_no_damaged_verdict_gets_past_the_client(fuzz: Fuzz) -> None:
     @given(spoiled(st.sampled_from(HANDSHAKES) | packed(st.from_type(Refused)), HANDSHAKES))
     def holds(frame: bytes) -> None:
@@ -116,7 +116,7 @@ def test_no_damaged_verdict_gets_past_the_client(fuzz: Fuzz) -> None:
     fuzz(holds)
 
 
-@rounds(60)
+@cases(60)
 def test_no_bearer_but_the_right_ones_is_admitted(fuzz: Fuzz) -> None:
     right = (TOKEN, auth.http_key(TOKEN, "read").encode(), auth.http_key(TOKEN, "operate").encode())
 

@@ -14,8 +14,8 @@ from everstep.recovery import Limits, Snapshot
 from everstep.recovery.fit import check_fit
 from everstep.recovery.http_requests import ID_BYTES
 from everstep.recovery.manifest import VERSION, Manifest, build, decode, encode
+from tests.fuzz.cases import Fuzz, cases
 from tests.fuzz.damage import packed, spoiled
-from tests.fuzz.rounds import Fuzz, rounds
 from tests.recovery.test_manifest import build_whole
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import TOKEN, fetched, joining, saying, serving
@@ -33,7 +33,7 @@ MANIFESTS = (
 )
 
 
-@rounds(200)
+@cases(200)
 def test_a_damaged_manifest_is_a_state_that_can_be_built_or_a_remote_protocol_error(
     fuzz: Fuzz,
 ) -> None:
@@ -71,7 +71,7 @@ def chunks_of(snapshot: Snapshot) -> bytes:
     )
 
 
-@rounds(50)
+@cases(50)
 def test_whatever_a_source_says_the_joiner_has_its_state_or_a_documented_error(fuzz: Fuzz) -> None:
     valid = (offered(SNAPSHOT.manifest_bytes), answer(chunks_of(SNAPSHOT)))
     bodies = spoiled(st.sampled_from(MANIFESTS), MANIFESTS).map(offered)
@@ -95,7 +95,7 @@ def test_whatever_a_source_says_the_joiner_has_its_state_or_a_documented_error(f
     fuzz(holds)
 
 
-@rounds(60)
+@cases(60)
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("token", [b"", TOKEN], ids=["open", "token"])
 def test_whatever_a_joiner_says_the_others_get_the_state(fuzz: Fuzz, token: bytes) -> None:

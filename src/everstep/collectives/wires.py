@@ -5,8 +5,8 @@ an operation between threads three times on each member, and on busy cores each 
 tick of the scheduler. A one-element allreduce took 0.3 ms in the median and 1 ms on average. Two
 processes that exchanged 24 bytes on their own threads took 0.045 ms.
 
-An *exchange* runs in rounds. In round k each member sends its minima so far to the member 2**k
-ranks after it, wrapping around at the last rank. After ceil(log2 n) rounds everybody has the minima
+An *exchange* runs in *hops*. In hop k each member sends its minima so far to the member 2**k
+ranks after it, wrapping around at the last rank. After ceil(log2 n) hops everybody has the minima
 over all n members. With five members, for example, rank 4 hears from rank 3, then 2, then 0. Some
 numbers reach a member twice, which does not change a minimum. The pattern is the dissemination
 barrier of Hensgen, Finkel and Manber (1988).
@@ -74,15 +74,15 @@ class VotePort(msgspec.Struct, frozen=True, array_like=True):
 class Wires:
     """One member's connections for the votes of one quorum.
 
-    There is an outgoing and an incoming connection for each round. One thread at a time uses them,
+    There is an outgoing and an incoming connection for each hop. One thread at a time uses them,
     but any thread may `sever` them (shut them down).
     """
 
     def __init__(self, membership: Membership) -> None:
         self.membership = membership
-        self.rounds = (membership.size - 1).bit_length()  # ceil(log2(size))
+        self.hops = (membership.size - 1).bit_length()  # ceil(log2(size))
         self.outgoing: list[socket.socket] = []
-        self.incoming: list[socket.socket | None] = [None] * self.rounds
+        self.incoming: list[socket.socket | None] = [None] * self.hops
         self.is_severed = False
         # The number of operations so far. Each `exchange` adds 1. Before a reduction over Gloo or
         # NCCL, votes.py normally runs an exchange to check that all members issue the same one. If
@@ -92,11 +92,11 @@ class Wires:
         # The listener and the pending connections, from `open` until the end of `connect`.
         self._connecting: list[socket.socket | Gate | Call] = []
 
-    def rank_ahead(self, round_: int) -> int:
-        return (self.membership.rank + (1 << round_)) % self.membership.size
+    def rank_ahead(self, hop: int) -> int:
+        return (self.membership.rank + (1 << hop)) % self.membership.size
 
-    def rank_behind(self, round_: int) -> int:
-        return (self.membership.rank - (1 << round_)) % self.membership.size
+    def rank_behind(self, hop: int) -> int:
+        return (self.membership.rank - (1 << hop)) % self.membership.size
 
     def fds(self) -> list[int]:
         """List the descriptors that a forked child must release, without taking a lock."""
@@ -161,19 +161,19 @@ class Wires:
         (listener,) = self._connecting
         assert isinstance(listener, socket.socket)
         me = self.membership
-        round_by_name = {
-            _name_of_connection(me, self.rank_behind(k), me.rank, k): k for k in range(self.rounds)
+        hop_by_name = {
+            _name_of_connection(me, self.rank_behind(k), me.rank, k): k for k in range(self.hops)
         }
         # A Gate accepts connections and a Call makes one. Each end proves that it knows the Badge's
-        # secret. The gate admits only a caller whose connection name is still in `round_by_name`.
+        # secret. The gate admits only a caller whose connection name is still in `hop_by_name`.
         badge = Badge(secret=me.token + self._own_port.secret, purpose=_PURPOSE)
-        gate = Gate(listener, badge, round_by_name.__contains__)
+        gate = Gate(listener, badge, hop_by_name.__contains__)
         calls: dict[int, Call] = {}
         deadline = time.monotonic() + CONNECT_TIMEOUT_S
         self._connecting = [gate]
         try:
-            for round_ in range(self.rounds):
-                calls[round_] = self._call(round_, members[self.rank_ahead(round_)])
+            for hop in range(self.hops):
+                calls[hop] = self._call(hop, members[self.rank_ahead(hop)])
             waiting = dict(calls)
             self._connecting += calls.values()
             while waiting or None in self.incoming:
@@ -181,7 +181,7 @@ class Wires:
                 self.check()
                 for sock, name in gate.admit():
                     _set_blocking_with_timeout(sock, me.timeout_s)
-                    self.incoming[round_by_name.pop(name)] = sock
+                    self.incoming[hop_by_name.pop(name)] = sock
                 waiting = {
                     k: call for k, call in waiting.items() if not self._is_connected(k, call)
                 }
@@ -189,35 +189,35 @@ class Wires:
                     raise self._timeout_error(waiting)
         finally:
             gate.close()
-        self.outgoing = [calls[round_].sock for round_ in range(self.rounds)]
+        self.outgoing = [calls[hop].sock for hop in range(self.hops)]
         self._connecting = []
         for sock in self.outgoing:
             _set_blocking_with_timeout(sock, me.timeout_s)
 
-    def _timeout_error(self, unanswered_rounds: Iterable[int]) -> PeerLost:
+    def _timeout_error(self, unanswered_hops: Iterable[int]) -> PeerLost:
         """Return an error that names the ranks we could not reach, or that never called us."""
-        missing = [self.rank_ahead(k) for k in unanswered_rounds]
+        missing = [self.rank_ahead(k) for k in unanswered_hops]
         missing += [self.rank_behind(k) for k, sock in enumerate(self.incoming) if sock is None]
         return PeerLost(
             f"ranks {sorted(set(missing))} did not connect for votes in time", missing[0]
         )
 
-    def _call(self, round_: int, called: VotePort) -> Call:
+    def _call(self, hop: int, called: VotePort) -> Call:
         me = self.membership
-        peer = self.rank_ahead(round_)
-        about = _name_of_connection(me, me.rank, peer, round_)
+        peer = self.rank_ahead(hop)
+        about = _name_of_connection(me, me.rank, peer, hop)
         badge = Badge(secret=me.token + called.secret, purpose=_PURPOSE, about=about)
         try:
             return Call((called.host, called.port), badge)
         except OSError as error:
             raise PeerLost(f"cannot connect to rank {peer} for votes: {error}", peer) from None
 
-    def _is_connected(self, round_: int, call: Call) -> bool:
+    def _is_connected(self, hop: int, call: Call) -> bool:
         try:
             return call.advance()
         except OSError as error:
             self.check()
-            peer = self.rank_ahead(round_)
+            peer = self.rank_ahead(hop)
             raise PeerLost(f"cannot connect to rank {peer} for votes: {error}", peer) from None
 
     def exchange(
@@ -237,12 +237,12 @@ class Wires:
         padding = [0] * (_NUMBERS - len(numbers))
         minima = [stamp, -stamp, *numbers, *padding]
         bytes_per_member = len(content)
-        for round_ in range(self.rounds):
-            # The receiver has the content of 2**round_ members already, and is sent no more than
-            # it lacks. With five members it has four contents before the last round, and gets one.
-            contents_missing = self.membership.size - (1 << round_)
-            self._send(round_, minima, content[: bytes_per_member * contents_missing])
-            peer_minima, peer_content = self._receive(round_, is_patient=is_patient)
+        for hop in range(self.hops):
+            # The receiver has the content of 2**hop members already, and is sent no more than
+            # it lacks. With five members it has four contents before the last hop, and gets one.
+            contents_missing = self.membership.size - (1 << hop)
+            self._send(hop, minima, content[: bytes_per_member * contents_missing])
+            peer_minima, peer_content = self._receive(hop, is_patient=is_patient)
             minima = list(map(min, minima, peer_minima))
             content += peer_content
         lowest_stamp, lowest_negated_stamp, *padded_minima = minima
@@ -271,24 +271,24 @@ class Wires:
                         return True
         return False
 
-    def _send(self, round_: int, numbers: list[int], content: bytes) -> None:
+    def _send(self, hop: int, numbers: list[int], content: bytes) -> None:
         try:
-            self.outgoing[round_].sendall(_FRAME.pack(*numbers, len(content)) + content)
+            self.outgoing[hop].sendall(_FRAME.pack(*numbers, len(content)) + content)
         except OSError as error:
-            raise self._connection_error(self.rank_ahead(round_), error) from None
+            raise self._connection_error(self.rank_ahead(hop), error) from None
 
-    def _receive(self, round_: int, *, is_patient: bool) -> tuple[list[int], bytes]:
-        *numbers, length = _FRAME.unpack(self._read(round_, _FRAME.size, is_patient))
+    def _receive(self, hop: int, *, is_patient: bool) -> tuple[list[int], bytes]:
+        *numbers, length = _FRAME.unpack(self._read(hop, _FRAME.size, is_patient))
         if not 0 <= length <= CONTENT_MAX:
             raise LocalProtocolError(
-                f"rank {self.rank_behind(round_)} announced {length} bytes of content with a vote, "
+                f"rank {self.rank_behind(hop)} announced {length} bytes of content with a vote, "
                 f"but only 0 to {CONTENT_MAX} are allowed"
             )
-        return numbers, self._read(round_, length, is_patient)
+        return numbers, self._read(hop, length, is_patient)
 
-    def _read(self, round_: int, length: int, is_patient: bool) -> bytes:
-        sock = self.incoming[round_]
-        peer = self.rank_behind(round_)
+    def _read(self, hop: int, length: int, is_patient: bool) -> bytes:
+        sock = self.incoming[hop]
+        peer = self.rank_behind(hop)
         assert sock is not None
         data = b""
         while len(data) < length:
@@ -315,9 +315,10 @@ class Wires:
         )
 
 
-def _name_of_connection(membership: Membership, caller: int, called: int, round_: int) -> bytes:
+def _name_of_connection(membership: Membership, caller: int, called: int, hop: int) -> bytes:
     quorum_prefix = membership.key_prefix
-    return f"{quorum_prefix}{caller} to {called} round {round_}".encode()
+    # The name is part of the handshake. Members of other releases expect the word "round" in it.
+    return f"{quorum_prefix}{caller} to {called} round {hop}".encode()
 
 
 def _set_blocking_with_timeout(sock: socket.socket, timeout_s: float) -> None:

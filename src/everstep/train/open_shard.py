@@ -6,8 +6,8 @@ There are three ways to seek to that batch. The first that the shard's loader su
 2. For a DataLoader over a map-style dataset, load only the remaining indices.
 3. Read from the beginning, and drop the batches that were already trained on (*committed*).
 
-The ranks of a group take the loader's batches in turn. A *round* is one batch for each rank. So
-counts such as `start_batch`, `committed` and `LoaderState.batches` are counts of rounds.
+The ranks of a group take the loader's batches in turn. A *batch set* is one batch for each rank.
+So `start_batch`, `committed` and `LoaderState.batches` all count batch sets.
 """
 
 import itertools
@@ -26,7 +26,7 @@ log = logging.getLogger("everstep")
 
 
 class LoaderState(NamedTuple):
-    """The state of a shard's loader after it has yielded `batches` rounds."""
+    """The state of a shard's loader after it has yielded `batches` batch sets."""
 
     batches: int
     # The loader's `state_dict()` and a hash of its next batches, serialized by `pack`.
@@ -50,7 +50,7 @@ class OpenShard:
         state_every: int,
     ) -> None:
         self.committed = start_batch
-        # The newest state of the loader. It is taken after every `state_every` rounds.
+        # The newest state of the loader. It is taken after every `state_every` batch sets.
         self.state: LoaderState | None = None
         self._state_every = state_every
         self._rank = rank
@@ -60,7 +60,7 @@ class OpenShard:
             hasattr(self._loader, it) for it in ("state_dict", "load_state_dict")
         )
         self._batches: Iterator[Any] = iter(())
-        # The position of `_batches` in the shard: how many rounds have been read or skipped.
+        # The position of `_batches` in the shard: how many batch sets have been read or skipped.
         self._read_count = 0
         # This rank's batches that are read but not committed. `take` has handed out the first
         # `_taken_count` of them.
@@ -90,12 +90,12 @@ class OpenShard:
         loader_state, digest_of_next = unpack(state.content)
         self._loader.load_state_dict(loader_state)
         batches = iter(self._loader)
-        first_round = list(itertools.islice(batches, self._ranks))
-        if _digest(first_round) != digest_of_next:
+        first_set = list(itertools.islice(batches, self._ranks))
+        if _digest(first_set) != digest_of_next:
             return False
         self.state = state
         self._read_count = state.batches
-        self._batches = itertools.chain(first_round, batches)
+        self._batches = itertools.chain(first_set, batches)
         return True
 
     def _seek_without_state(self, start_batch: int) -> None:
@@ -144,14 +144,14 @@ class OpenShard:
         # that hash `_seek_by_state` checks that a loader really continues at this position.
         is_state_due = self._is_state_due()
         loader_state = self._loader.state_dict() if is_state_due else None
-        next_round = list(itertools.islice(self._batches, self._ranks))
+        next_set = list(itertools.islice(self._batches, self._ranks))
         if is_state_due:
-            self.state = LoaderState(self._read_count, pack([loader_state, _digest(next_round)]))
-        if not next_round:
+            self.state = LoaderState(self._read_count, pack([loader_state, _digest(next_set)]))
+        if not next_set:
             # Drop the iterator, since some loaders misbehave if `next` is called after their end.
             self._batches = iter(())
             return False
-        self._uncommitted.append(self._batch_for_rank(next_round))
+        self._uncommitted.append(self._batch_for_rank(next_set))
         self._read_count += 1
         return True
 
@@ -164,7 +164,7 @@ class OpenShard:
         return self._read_count == 1 or self._read_count % self._state_every == 0
 
     def _batch_for_rank(self, batches: list[Any]) -> Any:
-        """Return this rank's batch of a round. In a short last round several ranks get the same."""
+        """Return this rank's batch of a set. In a short last set several ranks get the same."""
         return batches[self._rank % len(batches)]
 
 

@@ -210,14 +210,14 @@ class ShardedLoader(Generic[Shard]):
     def _share_of(self, batches_per_step: int, paths: Sequence[Sequence[int]]) -> int:
         """Return how many of the step's batches this rank takes. Its group must have a path.
 
-        The batches are dealt out in rounds, and a round is one batch for each reading rank of a
-        group. The groups that have a path get rounds in turn: of 5 rounds, two groups get 3 and 2.
+        The batches are dealt out in *batch sets*, which have one batch for each reading rank of a
+        group. The groups that have a path get sets in turn: of 5 sets, two groups get 3 and 2.
         """
         busy_slots = [slot for slot, path in enumerate(paths) if path]
-        rounds = batches_per_step // self._reading_ranks()
-        first_own_round = busy_slots.index(self._slot)
-        own_rounds = range(first_own_round, rounds, len(busy_slots))
-        return len(own_rounds)
+        batch_sets = batches_per_step // self._reading_ranks()
+        first_own_set = busy_slots.index(self._slot)
+        own_sets = range(first_own_set, batch_sets, len(busy_slots))
+        return len(own_sets)
 
     def _drop_readers_after_resume(self) -> None:
         """Free all shards if the job has resumed from a checkpoint, whose readers are gone."""

@@ -1,6 +1,6 @@
 """How long a fuzz target runs: a fixed number of cases in `make test`, a share of the time in `make soak`.
 
-    @rounds(150)
+    @cases(150)
     def test_a_claim(fuzz: Fuzz) -> None:
         @given(...)
         def holds(...) -> None: ...
@@ -52,10 +52,10 @@ def share_time(soaks: int) -> None:
     _soaks = max(1, soaks)
 
 
-def rounds(cases: int) -> pytest.MarkDecorator:
+def cases(count: int) -> pytest.MarkDecorator:
     """Parametrizes a test with `fuzz`: this many cases, and the soak."""
     soak = pytest.param(Fuzz(None), marks=pytest.mark.soak, id="soak")
-    return pytest.mark.parametrize("fuzz", [pytest.param(Fuzz(cases), id=f"{cases}-cases"), soak])
+    return pytest.mark.parametrize("fuzz", [pytest.param(Fuzz(count), id=f"{count}-cases"), soak])
 
 
 def _settled(cases: int, is_soak: bool = False) -> hypothesis.settings:
