@@ -5,6 +5,7 @@ group holds the same shard of each parameter, and reduces that shard's gradient.
 not import torch's FSDP package: if the script uses FSDP, the package is in `sys.modules` already.
 """
 
+import itertools
 import sys
 
 import torch
@@ -42,23 +43,25 @@ def parameters_in_order(module: torch.nn.Module) -> list[torch.nn.Parameter]:
     sharded module together, when the backward pass leaves it. The pass leaves the outermost module
     last. That module's parameters are therefore listed first, even those of an output layer.
     """
-    # Here a unit is the parameters that one FSDP2 module reduces together. The first list takes the
+    # Each list has the parameters that one FSDP2 module reduces together. The first list takes the
     # parameters that are outside of all FSDP2 modules.
-    units: list[list[torch.nn.Parameter]] = [[]]
-    _collect_fsdp_units(module, units[0], units)
-    return list(dict.fromkeys(parameter for unit in units for parameter in unit))
+    parameter_lists: list[list[torch.nn.Parameter]] = [[]]
+    _collect_by_fsdp_module(module, parameter_lists[0], parameter_lists)
+    return list(dict.fromkeys(itertools.chain.from_iterable(parameter_lists)))
 
 
-def _collect_fsdp_units(
-    module: torch.nn.Module, unit: list[torch.nn.Parameter], units: list[list[torch.nn.Parameter]]
+def _collect_by_fsdp_module(
+    module: torch.nn.Module,
+    current_list: list[torch.nn.Parameter],
+    all_lists: list[list[torch.nn.Parameter]],
 ) -> None:
-    """Add the module's parameters to `unit`. Each FSDP2 module appends a new unit to `units`."""
+    """Add the module's parameters to `current_list`. Each FSDP2 module begins a new list."""
     if _is_fsdp_instance(module, "FSDPModule"):
-        unit = []
-        units.append(unit)
-    unit.extend(module.parameters(recurse=False))
+        current_list = []
+        all_lists.append(current_list)
+    current_list.extend(module.parameters(recurse=False))
     for child in module.children():
-        _collect_fsdp_units(child, unit, units)
+        _collect_by_fsdp_module(child, current_list, all_lists)
 
 
 def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:

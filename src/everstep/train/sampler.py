@@ -206,10 +206,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         global_size = self._progress.global_batch_size
         if global_size is None or global_size % (self._progress.batch_size * ranks) == 0:
             return
-        unit = f"batch_size={self._progress.batch_size}"
+        divisor = f"batch_size={self._progress.batch_size}"
         if ranks > 1:
-            unit += f" on each of a group's {ranks} ranks"
-        raise ConfigError(f"global_batch_size={global_size} must be a multiple of {unit}")
+            divisor += f" on each of a group's {ranks} ranks"
+        raise ConfigError(f"global_batch_size={global_size} must be a multiple of {divisor}")
 
     @property
     def epoch(self) -> int:
