@@ -15,6 +15,7 @@ from everstep.core.commands import option_words
 from everstep.core.status import explanation
 from everstep.core.status.chronicle import GroupState
 from everstep.core.status.explanation import headline, span
+from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
@@ -48,9 +49,10 @@ def in_colour(summary: Summary) -> str:
     ending = summary.get("ending") or {}
     state = summary["state"]
     colour = YELLOW
-    if state in ("stalled", "not training") or ending.get("outcome") == "failed":
+    stands_still = state in (OverallState.STALLED, OverallState.NOT_TRAINING)
+    if stands_still or ending.get("outcome") == "failed":
         colour = RED
-    elif state in ("training", "running", "finished") and not summary.get("is_degraded"):
+    elif state in (*STEPPING_STATES, OverallState.FINISHED) and not summary.get("is_degraded"):
         colour = GREEN
     return "\n".join([f"{colour}{first}{RESET_COLOUR}" if sys.stdout.isatty() else first, *rest])
 

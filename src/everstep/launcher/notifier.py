@@ -4,8 +4,8 @@ The *lighthouse* is the job's coordinating server, and an *agent* is a node's `e
 lighthouse gives each alarm to only one of the job's agents (core/status/alarms.py).
 
 The lighthouse cannot report its own outage, and the agents must not all report it at once. So the
-lighthouse gives each agent a number in advance, which this file calls the agent's *turn*. The agent
-with turn 0 sends the first notification of an outage, the agent with turn 1 sends a reminder an
+lighthouse gives each agent a number in advance, its *position* (`Answer.turn`). The agent at
+position 0 sends the first notification of an outage, the agent at position 1 sends a reminder an
 hour later, and so on.
 """
 
@@ -22,6 +22,7 @@ from typing import Any
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status import explanation
 from everstep.core.status.alarms import ASK_S, HOUR_S, Alarm, AlarmCause, Answer, Ask
+from everstep.core.status.overall_state import OverallState
 from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.launcher.embedded import Hosted
 from everstep.launcher.launched import script_line
@@ -57,8 +58,8 @@ class Notifier:
         self._sender = Sender(settings.notify) if settings.notify is not None else None
         self._is_ending = threading.Event()
         self._thread = threading.Thread(target=self._run, name="everstep-alarms", daemon=True)
-        # The lighthouse's latest answer. It is kept when polls fail, since it has this agent's turn
-        # and the job's last known status.
+        # The lighthouse's latest answer. It is kept when polls fail, since it has this agent's
+        # position and the job's last known status.
         self._last_answer: Answer | None = None
         # These times are on the monotonic clock.
         self._outage_since: float | None = None
@@ -121,14 +122,14 @@ class Notifier:
             is_voter=self._is_voter(),
             is_last=is_last,
         )
-        turn_before = self._last_answer.turn if self._last_answer is not None else None
+        position_before = self._last_answer.turn if self._last_answer is not None else None
         try:
             self._last_answer = due_alarms(self._target, ask)
         except EverstepError as error:
             self._note_failed_poll(error)
             return False
         self._outage_since = None
-        if turn_before != self._last_answer.turn:
+        if position_before != self._last_answer.turn:
             log.debug(
                 "if the lighthouse goes, this agent's turn to tell is %d", self._last_answer.turn
             )
@@ -166,7 +167,7 @@ class Notifier:
     # ---- without a lighthouse
 
     @property
-    def _outage_turn(self) -> int:
+    def _position(self) -> int:
         return self._last_answer.turn if self._last_answer is not None else 0
 
     def _report_outage_if_due(self) -> None:
@@ -174,13 +175,13 @@ class Notifier:
         if self._outage_since is None or self._last_answer is None:
             return
         outage_s = now - self._outage_since
-        # Each agent reports an outage only once. Agents with later turns send the hourly reminders.
+        # Each agent reports an outage only once. Those behind it send the hourly reminders.
         if self._has_reported_outage(self._outage_since, now):
             return
-        # Under failover, an outage means that most voters are lost, and probably the agent with
-        # turn 0 too. So each voter that is left acts as if it had turn 0.
-        turn = 0 if self._is_voter() else self._outage_turn
-        if outage_s < OUTAGE_GRACE_S + turn * HOUR_S:
+        # Under failover, an outage means that most voters are lost, and probably the agent at
+        # position 0 too. So each voter that is left acts as if it were at position 0.
+        position = 0 if self._is_voter() else self._position
+        if outage_s < OUTAGE_GRACE_S + position * HOUR_S:
             return
         self._outage_reported_at = now
         title = f"the lighthouse has been gone for {explanation.exact_span(outage_s)}"
@@ -248,9 +249,9 @@ class Notifier:
             self._poll(is_last=True)
             return
         # The poll has failed. For example, the lighthouse is gone, or it has restarted and no
-        # longer knows the job. So an agent must report the end itself. Only the one with turn 0
+        # longer knows the job. So an agent must report the end itself. Only the one at position 0
         # does, and only if the lighthouse cannot have handed that alarm to another agent.
-        if self._exit_code is None or self._outage_turn != 0 or self._is_end_left_to_lighthouse:
+        if self._exit_code is None or self._position != 0 or self._is_end_left_to_lighthouse:
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(
             self._exit_code, "has failed"
@@ -261,5 +262,6 @@ class Notifier:
 
 def _is_job_ending(summary: dict[str, Any]) -> bool:
     """Return whether no group trains any more, while some agents have not ended yet."""
+    is_over = summary["state"] in (OverallState.FINISHED, OverallState.NOT_TRAINING)
     # "ending" says how the job has ended. It is None while an agent is still connected.
-    return summary["ending"] is None and summary["state"] in ("finished", "not training")
+    return summary["ending"] is None and is_over

@@ -16,7 +16,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from everstep.core.status.chronicle import GroupState
 from everstep.core.status.explanation import exact_span
+from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 from everstep.core.types import BoundedDict, BoundedSet
 
 HOUR_S = 3600.0
@@ -72,7 +74,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     # The asker would die together with the lighthouse, so it could not report LIGHTHOUSE_GONE.
     is_beside_lighthouse: bool = False
     # The asker is one of the agents that elect the lighthouse under failover. It reports an outage
-    # without waiting for its turn (see `Answer.turn`).
+    # at once, whatever its position (see `Answer.turn`).
     is_voter: bool = False
     # The asker ends now, and will not ask again.
     is_last: bool = False
@@ -85,9 +87,9 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     summary: dict[str, Any]
     # The asker polls again after this many seconds.
     again_s: float = ASK_S
-    # If the lighthouse dies, the asker waits this many hours before it sends LIGHTHOUSE_GONE. The
-    # askers get the turns 0, 1, 2 and so on, so the receiver gets one alarm an hour, not all at
-    # once.
+    # The asker's *position*: if the lighthouse dies, the asker waits this many hours before it
+    # sends LIGHTHOUSE_GONE. The askers get the positions 0, 1, 2 and so on, so the receiver gets
+    # one alarm an hour, not all at once. The field's name is fixed, since it goes on the wire.
     turn: int = 0
 
 
@@ -157,8 +159,8 @@ class Alarms:
                 receiver.reported.add(occurrence)
             alarms.append(alarm)
         again_s = max(ASK_S, len(receiver.askers) / ASKS_PER_S)
-        turn = _turn(receiver, ask, at, again_s)
-        return Answer(alarms=tuple(alarms), summary=dict(summary), again_s=again_s, turn=turn)
+        position = _position(receiver, ask, at, again_s)
+        return Answer(alarms=tuple(alarms), summary=dict(summary), again_s=again_s, turn=position)
 
     def _observe(self, summary: Summary) -> None:
         """Note from the summary whether the job stands still, and sample its goodput and speed."""
@@ -168,11 +170,11 @@ class Alarms:
             self._started_at = summary["started_at"]
             self._standstill_since = None
             self._samples.clear()
-        if summary["state"] in ("training", "running", "finished"):
+        if summary["state"] in (*STEPPING_STATES, OverallState.FINISHED):
             self._standstill_since = None
         elif self._standstill_since is None:
             # A job is called "stalled" only some time after its last step, so count from that step.
-            silence_s = summary["step_s_ago"] if summary["state"] == "stalled" else 0.0
+            silence_s = summary["step_s_ago"] if summary["state"] == OverallState.STALLED else 0.0
             self._standstill_since = at - (silence_s or 0.0)
         if summary["step_s_ago"] is not None:
             self._sample(summary)
@@ -200,7 +202,7 @@ class Alarms:
         An alarm without such events is about a lasting condition, and repeats every hour.
         """
         ending = summary["ending"]
-        if ending is not None or (ask.is_last and summary["state"] == "finished"):
+        if ending is not None or (ask.is_last and summary["state"] == OverallState.FINISHED):
             outcome = ending["outcome"] if ending else "finished"
             verb = {"stopped": "was stopped", "failed": "has failed"}.get(outcome, "has finished")
             end_of_this_run = _Occurrence(AlarmCause.ENDED, summary["started_at"] or 0.0)
@@ -223,7 +225,7 @@ class Alarms:
 
     def _low_goodput_title(self, ask: Ask, summary: Summary) -> str:
         """Return the title of a LOW_GOODPUT alarm about the last hour, or "" if none is due."""
-        if not self._samples or not ask.goodput_min or summary["state"] == "finished":
+        if not self._samples or not ask.goodput_min or summary["state"] == OverallState.FINISHED:
             return ""
         first = self._samples[0]
         last = self._samples[-1]
@@ -254,12 +256,12 @@ def _given_up_groups(summary: Summary) -> list[_Occurrence]:
     Either the group's agent has given it up, or nobody has restarted it for STANDSTILL_S.
     """
     # If no group is left, the job stands still or ends, which raises another alarm.
-    if summary["state"] not in ("training", "running"):
+    if summary["state"] not in STEPPING_STATES:
         return []
     return [
         _Occurrence(AlarmCause.GIVEN_UP, row["failed_at"], row["name"])
         for row in summary["groups"]
-        if row["state"] == "failed"
+        if row["state"] == GroupState.FAILED
         and (row["is_given_up"] or summary["at"] >= row["since"] + STANDSTILL_S)
     ]
 
@@ -272,12 +274,12 @@ def _resumed_title(step: int | None) -> str:
     return f"everything died, and the job went on from the checkpoint of step {step:,}"
 
 
-def _turn(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
-    """Update the receiver's list of askers, and return this asker's `Answer.turn`.
+def _position(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
+    """Update the receiver's list of askers, and return this asker's position in it.
 
-    The turn is the asker's index in that list. An asker that would die with the lighthouse is not
-    listed. Voters come last, because they report an outage at once, whatever their turn. That
-    leaves turn 0 to another asker, so the outage is reported promptly even if no voter survives.
+    An asker that would die with the lighthouse is not listed. Voters come last, because they report
+    an outage at once, whatever their position. That leaves position 0 to another asker, so the
+    outage is reported promptly even if no voter survives.
     """
     askers = receiver.askers
     for asker, last in list(askers.items()):
@@ -285,8 +287,8 @@ def _turn(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
             del askers[asker]
     if not ask.is_beside_lighthouse:
         askers[ask.asker] = _LastAsk(at, ask.is_voter)
-    in_turn = sorted(askers, key=lambda asker: askers[asker].is_voter)
-    turn = in_turn.index(ask.asker) if ask.asker in askers else len(askers)
+    in_order = sorted(askers, key=lambda asker: askers[asker].is_voter)
+    position = in_order.index(ask.asker) if ask.asker in askers else len(askers)
     if ask.is_last:
         askers.pop(ask.asker, None)
-    return turn
+    return position

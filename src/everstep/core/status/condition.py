@@ -10,6 +10,7 @@ from typing import Any
 
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status.chronicle import GroupState
+from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 
 # A job that steps at less than this share of its usual speed is degraded.
 DEGRADED_SHARE = 0.67
@@ -18,8 +19,6 @@ MENTIONED_SHARE = 0.9
 # `last_step` is the step after which the script's loop will end. A value this high is ignored: it
 # is a placeholder in a script that stops by epochs or by time.
 LAST_STEP_MAX = 10**9
-# The states of a job that makes steps. A job is "running" if its script has no Manager.
-STEPPING = ("training", "running")
 
 # Plain JSON values: an unfinished summary, one of the `jobs` in /api/v1/status, or a part of one.
 Job = Mapping[str, Any]
@@ -30,7 +29,7 @@ def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[st
     last_step = max((row.get("last_step", 0) for row in job["members"]), default=0)
     agents = job.get("agents", {})
     ending = _ending(summary, job, states)
-    is_stepping = summary["state"] in STEPPING and ending is None
+    is_stepping = summary["state"] in STEPPING_STATES and ending is None
     speed_share = None
     if is_stepping and summary["steps_per_s"] is not None and summary["usual_steps_per_s"]:
         speed_share = round(summary["steps_per_s"] / summary["usual_steps_per_s"], 3)
@@ -59,7 +58,8 @@ def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[st
 
 def _shortfalls(summary: Job, speed_share: float | None) -> list[str]:
     """Return a phrase for each way in which the job is degraded."""
-    lacks_groups = summary["state"] == "training" and summary["training"] < summary["wanted"]
+    is_training = summary["state"] == OverallState.TRAINING
+    lacks_groups = is_training and summary["training"] < summary["wanted"]
     shortfalls = [f"{summary['training']} of {summary['wanted']} groups"] if lacks_groups else []
     slow_below = MENTIONED_SHARE if lacks_groups else DEGRADED_SHARE
     if speed_share is not None and speed_share < slow_below:
@@ -84,7 +84,8 @@ def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str,
     if last_group is None:
         # The job had no agents, or the last one went without a report. So only the members' reports
         # can show an end.
-        return {"outcome": "finished", "why": ""} if summary["state"] == "finished" else None
+        is_finished = summary["state"] == OverallState.FINISHED
+        return {"outcome": "finished", "why": ""} if is_finished else None
     last = agents["groups"][last_group]
     if last["exit_code"] == CODE_DRAINED:
         return {"outcome": "stopped", "why": last["why"] + stall}

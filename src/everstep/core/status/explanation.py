@@ -7,6 +7,8 @@ summary.py builds the summary. Some entries are missing in a summary from a ligh
 from collections.abc import Mapping
 from typing import Any
 
+from everstep.core.status.overall_state import STEPPING_STATES, OverallState
+
 UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
 SLOW_SHOWN_MAX = 2
 TROUBLES_SHOWN_MAX = 5
@@ -35,7 +37,7 @@ def _failed_save(summary: Summary) -> str:
 
     A finished job gets "", since no heartbeat reports whether its final save succeeded.
     """
-    if not summary.get("save_failure") or summary["state"] == "finished":
+    if not summary.get("save_failure") or summary["state"] == OverallState.FINISHED:
         return ""
     return f"the latest checkpoint was not written: {summary['save_failure']}"
 
@@ -51,7 +53,7 @@ def _progress(summary: Summary) -> list[str]:
     if summary["step_s_ago"] is not None:
         of_last_step = f" of {summary['last_step']:,}" if summary.get("last_step") else ""
         words.append(f"step {summary['step']:,}{of_last_step}")
-    if summary["state"] in ("training", "running") and summary["steps_per_s"] is not None:
+    if summary["state"] in STEPPING_STATES and summary["steps_per_s"] is not None:
         pace = f"{speed(summary['steps_per_s'])} steps/s"
         if summary["usual_steps_per_s"]:
             pace += f" (usual {speed(summary['usual_steps_per_s'])})"
@@ -66,7 +68,7 @@ def _figures(summary: Summary) -> list[str]:
     figures = []
     if summary["loss"] is not None:
         figures.append(f"loss {float(summary['loss']):.4g}")
-    if summary["saved_s_ago"] is not None and summary["state"] != "finished":
+    if summary["saved_s_ago"] is not None and summary["state"] != OverallState.FINISHED:
         figures.append(f"checkpoint {span(summary['saved_s_ago'])} ago")
     if summary["goodput"] is not None:
         figures.append(_goodput(summary))
@@ -150,7 +152,7 @@ def of_job(summary: Summary, lighthouse_options: str) -> str:
     ]
     if incident_lines:
         paragraphs.append("\n".join(incident_lines))
-    is_well = summary["state"] in ("training", "running") and not summary.get("is_degraded")
+    is_well = summary["state"] in STEPPING_STATES and not summary.get("is_degraded")
     if is_well and not in_trouble and not summary["why"]:
         paragraphs.append("All is well, and there is nothing to do.")
     return "\n\n".join(paragraphs)

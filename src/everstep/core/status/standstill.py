@@ -10,6 +10,7 @@ from typing import Any
 from everstep.core.lighthouse.progress import STEPS_ENOUGH
 from everstep.core.status.advice import Advice, advice, as_entries
 from everstep.core.status.chronicle import GroupRecord, GroupState
+from everstep.core.status.overall_state import OverallState
 
 # A group that makes no progress for this long in its first steps is shown as hanging.
 FIRST_STEPS_S = 5.0
@@ -79,40 +80,40 @@ def who_holds_up(job: Job) -> str:
     return f": group {name} is{where}" if culprit.get("place") else ""
 
 
-def of_plain_job(job: Job) -> tuple[str, str]:
+def of_plain_job(job: Job) -> tuple[OverallState, str]:
     """Return the state of a job whose script has no Manager, and the reason for it."""
     agents = job.get("agents", {})
     stalls = _stalls(job)
     if hangs := [stall for stall in stalls if _is_hang(stall)]:
-        return "stalled", _sentence(hangs[0])
+        return OverallState.STALLED, _sentence(hangs[0])
     if stalls:
-        return "running", _sentence(stalls[0])
+        return OverallState.RUNNING, _sentence(stalls[0])
     if agents.get("groups") and not agents["connected"]:
-        return "not training", "no `everstep run` of this job is connected any more"
+        return OverallState.NOT_TRAINING, "no `everstep run` of this job is connected any more"
     # Agents and rendezvous are listed by group. A job without groups is listed as the group "".
     rendezvous = job["rendezvous"].get("")
     is_forming = rendezvous and rendezvous["stage"] == "forming" and not rendezvous["closed"]
     if agents.get("groups") and is_forming:
         why = f"the workers start again when enough nodes are here ({rendezvous['here']} so far)"
-        return "waiting", why
-    return "running", ""
+        return OverallState.WAITING, why
+    return OverallState.RUNNING, ""
 
 
-def is_busy(state: str, job: Job) -> bool:
+def is_busy(state: OverallState, job: Job) -> bool:
     """Return whether the job may be without steps on purpose: it starts, validates or saves.
 
     `state` is the job's state in its summary. alarms.py waits longer before it reports a busy job.
     """
-    if state == "starting":
+    if state is OverallState.STARTING:
         return True
-    if state == "waiting":
+    if state is OverallState.WAITING:
         members_report_steps = job["pace"]["step_s_ago"] is not None
         agents_report_steps = bool(job.get("agents", {}).get("pace"))
         has_begun = members_report_steps or agents_report_steps
         # A wait before the first step is part of the start, unless the job waits for absent groups
         # that may hold its state. "missed" lists those.
         return not has_begun and not job["missed"]
-    if state == "not training":
+    if state is OverallState.NOT_TRAINING:
         # The job is busy only if no agent or member has come yet, so that it is still starting.
         return not job.get("agents", {}).get("groups") and job["pace"]["step_s_ago"] is None
     if any(stall["is_busy"] for stall in _stalls(job)):

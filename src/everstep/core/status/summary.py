@@ -28,6 +28,7 @@ from everstep.core.status.condition import condition
 from everstep.core.status.group_rows import group_row
 from everstep.core.status.group_states import known_states
 from everstep.core.status.ledger import JobTime
+from everstep.core.status.overall_state import OverallState
 from everstep.core.types import natural_key
 
 INCIDENTS_MAX = 30
@@ -67,22 +68,23 @@ def summary(
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
     state, why = _job_state(job, records, training)
+    is_finished = state is OverallState.FINISHED
     pace = dict(_pace_of(job))
     # The pace's "history" is the points of a graph, which `history()` returns separately.
     del pace["history"]
     job_time = JobTime(**pace.pop("time"))
     # The members have accounted for the time up to `job_time.until`. The time since then counts as
     # lost only while the job stands still.
-    until = job_time.until if state in ("training", "finished") else at
+    until = job_time.until if state in (OverallState.TRAINING, OverallState.FINISHED) else at
     newest_incidents = list(reversed(chronicle.incidents))[:INCIDENTS_MAX]
     entries = {
         "job": job_id,
         "at": round(at, 3),
-        "state": state,
+        "state": state.value,
         "why": why,
         "slow": [{"group": name, "why": why_slow} for name, why_slow in job["slow"].items()],
         "training": training,
-        "wanted": max(len(wanted), job["expected_groups"]) if state != "finished" else 0,
+        "wanted": 0 if is_finished else max(len(wanted), job["expected_groups"]),
         **_goodput_entries(job_time, until),
         "is_busy": standstill.is_busy(state, job),
         "resumed": msgspec.to_builtins(chronicle.resumed),
@@ -142,28 +144,30 @@ def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
     return [record for record in records if record.name or record.state is not GroupState.FINISHED]
 
 
-def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[str, str]:
+def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[OverallState, str]:
     """Return the job's state in a word, and the reason for it."""
     if job["ended"] or (records and all(record.state is GroupState.FINISHED for record in records)):
-        return "finished", ""
+        return OverallState.FINISHED, ""
     if job["waits"]:
-        return "waiting", job["waits"]
+        return OverallState.WAITING, job["waits"]
     if job["choice"]:
         # The groups train on until the operator has chosen a state.
-        return "training", job["choice"]
+        return OverallState.TRAINING, job["choice"]
     if training:
         if stall := stall_of_members(job):
-            return "stalled", stall
+            return OverallState.STALLED, stall
         missing = job["expected_groups"] - len(records)
         if missing > 0:
-            return "training", f"groups that have not come: {missing} of {job['expected_groups']}"
-        return "training", ""
+            why = f"groups that have not come: {missing} of {job['expected_groups']}"
+            return OverallState.TRAINING, why
+        return OverallState.TRAINING, ""
     if any(record.state is GroupState.RUNNING for record in records):
         return standstill.of_plain_job(job)
     on_their_way = (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING)
     if any(record.state in on_their_way for record in records):
-        return "starting", "no group has begun its first step yet"
-    return "not training", "no group is training any more" if records else "no group has come yet"
+        return OverallState.STARTING, "no group has begun its first step yet"
+    why = "no group is training any more" if records else "no group has come yet"
+    return OverallState.NOT_TRAINING, why
 
 
 def stall_of_members(job: Job) -> str:
