@@ -284,7 +284,10 @@ class FailureRounds:
             case Lost(is_unused=True):
                 return abandon_founding(state)
             case Lost():
-                return self._tell_why_undecided(way_out.describe_missed(state, now) or NOBODY_HOLDS)
+                if about_missed := way_out.describe_missed(state, now):
+                    is_early = way_out.has_just_begun(state, now)
+                    return self._tell_why_undecided(about_missed, is_advice_withheld=is_early)
+                return self._tell_why_undecided(NOBODY_HOLDS)
             case Won(survivors) if self._risks_evicting_last_holder(survivors):
                 # Wait. Within `link_grace_s` the survivors connect again, or become suspects too.
                 return []
@@ -326,12 +329,13 @@ class FailureRounds:
             out += note_suspect(state, member, Cause.BROKEN_PATH, why)
         return out
 
-    def _tell_why_undecided(self, why: str) -> list[Effect]:
+    def _tell_why_undecided(self, why: str, *, is_advice_withheld: bool = False) -> list[Effect]:
         """Tell the members and joiners, once, why the round cannot be decided."""
         assert self._state.round is not None
         if self._state.round.why_undecided == why:
             return []
         self._state.round.why_undecided = why
+        self._state.round.is_advice_withheld = is_advice_withheld
         sends: list[Effect] = [
             *self._roster.send(Waiting(why), [*self._state.known_members, *self._joiners])
         ]

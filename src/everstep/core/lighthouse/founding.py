@@ -57,6 +57,7 @@ class Founding:
         self._min_replicas = state.config.min_replicas
         # Why the joiners must wait, as last sent to them.
         self._why_waiting = ""
+        self._is_advice_withheld = False
         self._next_broadcast_at = 0.0
 
     def next_deadline(self) -> float | None:
@@ -71,6 +72,11 @@ class Founding:
         """What a new history waits for, or "" if none is about to start."""
         return self._why_waiting if self._joiners and self._state.current is None else ""
 
+    @property
+    def is_advice_withheld(self) -> bool:
+        """Whether `why_waiting` names no way out, since absent groups still had time to connect."""
+        return bool(self.why_waiting) and self._is_advice_withheld
+
     def try_found(self, now: float) -> list[Effect]:
         """Found a history if it is time, or tell the joiners what they wait for."""
         state = self._state
@@ -84,7 +90,9 @@ class Founding:
             state.are_holders_unknown = False
         if self._joiners and self._may_anybody_hold_state():
             self._deadline = None
-            return self._tell_why_waiting(self.why_nothing_begins(now), now)
+            why = self.why_nothing_begins(now)
+            is_early = way_out.has_just_begun(state, now)
+            return self._tell_why_waiting(why, now, is_advice_withheld=is_early)
         if not self._joiners:
             self._deadline = None
             self._reset_group_counts()
@@ -304,6 +312,7 @@ class Founding:
             del self._joiners[member]
         self._deadline = None
         self._why_waiting = ""
+        self._is_advice_withheld = False
         # The job may later begin again with fewer groups.
         self._reset_group_counts()
         lineage = genesis(state.history, start_step)
@@ -319,7 +328,9 @@ class Founding:
             of_quorum(EventKind.JOB_FOUNDED, first, before=None, step=start_step, evidence=why),
         ]
 
-    def _tell_why_waiting(self, why: str, now: float) -> list[Effect]:
+    def _tell_why_waiting(
+        self, why: str, now: float, *, is_advice_withheld: bool = False
+    ) -> list[Effect]:
         """Tell the newest joiner why it waits, and tell all joiners at most once a second.
 
         Telling all of them about each arrival would flood the links.
@@ -327,6 +338,7 @@ class Founding:
         if why == self._why_waiting:
             return []
         self._why_waiting = why
+        self._is_advice_withheld = is_advice_withheld
         if now < self._next_broadcast_at:
             newcomer = next(reversed(self._joiners))
             return list(self._roster.send(Waiting(why), [newcomer]))

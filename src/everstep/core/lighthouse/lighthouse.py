@@ -237,10 +237,11 @@ class LighthouseMachine:
 
     @property
     def _last_reason_lacks_advice(self) -> bool:
-        """Whether the last reason given for the job's wait is way_out.JUST_BEGUN."""
+        """Whether the last reason given for the job's wait names no way out yet."""
         round_ = self._state.round
-        why_waiting = round_.why_undecided if round_ is not None else self._founding.why_waiting
-        return why_waiting == way_out.JUST_BEGUN
+        if round_ is not None:
+            return round_.is_advice_withheld
+        return self._founding.is_advice_withheld
 
     def next_deadline(self) -> float | None:
         round_ = self._state.round

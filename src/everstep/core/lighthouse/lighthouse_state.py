@@ -54,6 +54,8 @@ class OpenRound(msgspec.Struct):
     reports: dict[MemberId, Report] = {}
     # Why the round cannot be decided, as last sent to the members.
     why_undecided: str = ""
+    # That reason names no way out, since absent groups still had time to connect (way_out.py).
+    is_advice_withheld: bool = False
 
 
 class Stranger(msgspec.Struct, frozen=True):

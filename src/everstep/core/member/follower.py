@@ -71,7 +71,7 @@ class Follower(ReplicaState):
         super().__init__(config)
         # Only the leader checks whether the quorum is large enough.
         self.min_replicas = 0
-        self.waiting_for = "the leader of this group"
+        self._waiting_for = "the leader of this group"
         # The leader's first View has come.
         self.has_view = False
         self.have_all_scripts_ended = False
@@ -250,7 +250,7 @@ class Follower(ReplicaState):
         self.has_some_script_ended = view.has_some_script_ended
         self.others_stay = view.others_stay
         self.refusal = view.refusal
-        self.waiting_for = view.waiting_for
+        self._waiting_for = view.waiting_for
         self.beat_interval_s = view.beat_interval_s
         self._is_comparing = view.is_comparing
         self.partial = view.partial

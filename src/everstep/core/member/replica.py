@@ -67,7 +67,7 @@ from everstep.core.member.replica_events import (
     UnitReduced,
     VoteEnded,
 )
-from everstep.core.member.replica_state import THE_LIGHTHOUSE, DroppedAttempt, ReplicaState
+from everstep.core.member.replica_state import DroppedAttempt, ReplicaState
 from everstep.core.member.standings import expected_standings, standing_to_send, standings_after
 from everstep.core.member.transitions import Transition
 from everstep.core.messages import (
@@ -269,7 +269,7 @@ class Replica(ReplicaState):
             case Waiting(reason, is_warning=True):
                 return self._link.warn(reason)
             case Waiting(reason):
-                self.waiting_for = reason
+                self._waiting_for = reason
                 return [Log("waiting", {"why": reason})]
             case Notice():
                 return self._notice(message)
@@ -308,8 +308,8 @@ class Replica(ReplicaState):
             self._known_quorums.clear()
         self.lighthouse = message.lighthouse
         self.member = message.member
-        if self.waiting_for == THE_LIGHTHOUSE:
-            self.waiting_for = "the other groups to come to the end of a step"
+        if self._waiting_for is None:
+            self._waiting_for = "the other groups to come to the end of a step"
         self.min_replicas = max(self.config.min_replicas, message.min_replicas)
         self._link.note_welcome(message, now)
         return []
@@ -488,7 +488,7 @@ class Replica(ReplicaState):
         self._drop_state()
         # The new incarnation has been in no quorum, so it has voted in none.
         self.may_have_voted_without_state = False
-        self.waiting_for = f"an invitation to rejoin ({message.detail})"
+        self._waiting_for = f"an invitation to rejoin ({message.detail})"
         return out + self._link.send(self.hello())
 
     def _drop_state(self) -> None:
@@ -685,7 +685,7 @@ class Replica(ReplicaState):
         self._drop_state()
         # This member will report no state, but the others may commit the step with its vote.
         self.may_have_voted_without_state = True
-        self.waiting_for = "an invitation to recover the state of the other groups"
+        self._waiting_for = "an invitation to recover the state of the other groups"
         return [*sever, *out]
 
     def _adopt(self, proposal: Quorum) -> list[Effect]:
@@ -770,7 +770,7 @@ class Replica(ReplicaState):
         self._resend_failure_at = now + FAILED_AGAIN_S
         stays_out = self.stays_out
         if stays_out:
-            self.waiting_for = "the end of the job, since this group stays out"
+            self._waiting_for = "the end of the job, since this group stays out"
         return [
             replica_log.stepped_aside(setback, detail, stays_out=stays_out),
             *self._link.send(self.heartbeat(now)),

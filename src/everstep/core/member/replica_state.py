@@ -59,8 +59,6 @@ from everstep.core.types import (
 
 # The lighthouse considers a member silent after this many missed heartbeats.
 BEATS_MISSED = 4
-# The value of `waiting_for` until the lighthouse's Welcome arrives.
-THE_LIGHTHOUSE = "the lighthouse"
 # A member keeps this many member lists, so that the lighthouse may send only differences.
 LISTS_KEPT_MAX = 16
 # The maximum number of names in `Hello.peers`.
@@ -99,8 +97,8 @@ class ReplicaState:
         # tell each other in the barrier what state they hold.
         self.plan: RecoveryPlan | None = None
         self.min_replicas = config.min_replicas
-        # What it waits for while it has no quorum, for the log.
-        self.waiting_for = THE_LIGHTHOUSE
+        # The text of `waiting_for`. It is None until the lighthouse has answered.
+        self._waiting_for: str | None = None
         self._proposals = Proposals()
         # The newest quorums that it has heard of, including those that were only proposed. The
         # lighthouse sends a new member list as a difference from one of these.
@@ -214,6 +212,11 @@ class ReplicaState:
         self.counts_by_itself = False
 
     # ---- questions
+
+    @property
+    def waiting_for(self) -> str:
+        """What this member waits for while it has no quorum, for the log."""
+        return "the lighthouse" if self._waiting_for is None else self._waiting_for
 
     @property
     def is_in_doubt(self) -> bool:
