@@ -103,6 +103,7 @@ class Activity(enum.IntEnum):
 SCRIPT_ACTIVITIES = (Activity.COMPUTING, Activity.EVALUATING)
 # These are keys of `Heartbeat.computed_ms`, which splits up the computing time. Its other keys are
 # the names of *sections*: parts of the code that are marked by name, as with `Manager.section`.
+# The keys go on the wire and are also shown to people, so they must not be reworded.
 LOADING = "loading data"
 MODEL = "the forward and backward pass"
 EVALUATION = "evaluation"

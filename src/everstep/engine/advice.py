@@ -1,5 +1,6 @@
 """Warnings for the author of a script: the job goes on, but perhaps not as it was meant to."""
 
+import enum
 import weakref
 from typing import TYPE_CHECKING
 
@@ -9,11 +10,19 @@ from everstep.engine.step_result import StepResult
 if TYPE_CHECKING:
     from everstep.engine.engine import Engine
 
-# A script may reduce something, and then go on without calling `step()`. The engine ends such a
-# step by voting no. It gives the reason SKIPPED if the script has reduced gradients, and
-# BETWEEN_STEPS if the script has only reduced tensors of its own, such as a loss for its log.
-SKIPPED = "this step was skipped: a GradScaler found infinities, or step() was never called"
-BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
+
+class SkipReason(str, enum.Enum):
+    """Why the engine votes no on a step in which the script reduced, but never called `step()`.
+
+    The value is the step's `why`. A follower gets nothing else from its leader (`Outcome.why`), so
+    the value is also what tells these reasons from all others.
+    """
+
+    # The script has reduced gradients.
+    SKIPPED = "this step was skipped: a GradScaler found infinities, or step() was never called"
+    # The script has only reduced tensors of its own, such as a loss for its log.
+    BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
+
 
 _DIFFERS_FROM_CHECKPOINT = (
     "this script and the checkpoint have different settings: %s. Those of the checkpoint are used"
@@ -62,10 +71,10 @@ class Advice:
         """
         if not decision.committed:
             # `decision.step` counts the committed steps, so the one that failed is the next.
-            if decision.why not in (self._last_abort_reason, BETWEEN_STEPS):
+            if decision.why not in (self._last_abort_reason, SkipReason.BETWEEN_STEPS):
                 self._warn("step %d not committed: %s", decision.step + 1, decision.why)
             self._last_abort_reason = decision.why
-        elif self._last_abort_reason != SKIPPED:
+        elif self._last_abort_reason != SkipReason.SKIPPED:
             # SKIPPED is remembered across commits, since a loop may skip a step in each iteration.
             self._last_abort_reason = ""
         # Suppose that the script sums a count of tokens over 3 groups, and one group dies before

@@ -33,7 +33,7 @@ from everstep.collectives.torch_private.backward import backward_pass_id
 from everstep.core.member.partial import Setback
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import Quorum
-from everstep.engine.advice import BETWEEN_STEPS, SKIPPED, Advice
+from everstep.engine.advice import Advice, SkipReason
 from everstep.engine.comparison import Comparison
 from everstep.engine.copies import Copies
 from everstep.engine.drain_on_sigterm import DrainOnSigterm
@@ -601,9 +601,9 @@ class Engine:
         if not self.has_open_step and not has_sat_one_out:
             return
         if so_far.has_gradients:
-            self.decide(objection=SKIPPED, turn=ANY_OPTIMIZER)
+            self.decide(objection=SkipReason.SKIPPED.value, turn=ANY_OPTIMIZER)
         else:
-            self.decide(objection=BETWEEN_STEPS, turn=ONLY_REDUCTIONS)
+            self.decide(objection=SkipReason.BETWEEN_STEPS.value, turn=ONLY_REDUCTIONS)
 
     def _prepare_vote(self, turn: str) -> None:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
