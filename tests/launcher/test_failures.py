@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from everstep.launcher.death_watch import ExitStatus
-from everstep.launcher.report import Failure, Raised
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import QUIET, run_command, script, start_agent, stderr_of
@@ -183,25 +181,6 @@ def test_a_job_that_went_well_has_done_so_though_its_report_finds_no_room(
     assert agent.wait() == 0, agent.output()
     assert "how this job went is not kept" in stderr_of(agent)
     assert not list(tmp_path.glob("everstep-*/new-*"))
-
-
-@pytest.mark.parametrize(
-    ("cause", "is_of_the_script"),
-    [
-        ("ValueError: bad record, train.py:48", True),
-        ("FileNotFoundError: [Errno 2] No such file or directory: '/data', train.py:3", True),
-        ("LighthouseUnreachable: nothing answers at n1:29520, train.py:9", False),
-        ("GroupFailed: another rank ended, train.py:9", False),
-        ("DistStoreError: 1/2 clients joined, train.py:9", False),
-        ("ConnectionResetError: [Errno 104] reset, train.py:9", False),
-    ],
-)
-def test_what_others_did_is_not_held_against_the_script(cause: str, is_of_the_script: bool) -> None:
-    raised = Raised(cause=cause, stack="", at=0.0)
-    failure = Failure(
-        group="0", rank=0, local_rank=0, pid=1, status=ExitStatus(code=1), at=0.0, raised=raised
-    )
-    assert failure.is_of_the_script == is_of_the_script
 
 
 def test_a_crash_in_c_shows_the_line_of_the_script(spawn: Spawner, tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.core.hangs.stacks import own_line
+from everstep.launcher.blame import Blame, blame_for
 from everstep.launcher.death_watch import ExitStatus
 from everstep.launcher.output_stream import LAST_WORDS_CHARS_MAX
 from everstep.launcher.worker_logs import WorkerFiles
@@ -36,26 +37,15 @@ MODULE_PREFIX = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")
 # A script exits with this code if it does not understand its command line. So does an interpreter
 # that cannot find its script.
 CODE_USAGE = 2
-# This matches exceptions that point to a mistake in the script, its settings or its installation.
-WOULD_FAIL_AGAIN = re.compile(
-    r"(SyntaxError|IndentationError|TabError|ImportError|ModuleNotFoundError"
-    r"|NameError|ConfigError)\b"
-    r"|.*\bNo module named\b"
-)
-# This matches exceptions that seem to be caused by a peer, the lighthouse or the network.
-EXTERNAL_CAUSE = re.compile(
-    r"connect|network|timed? ?out|unreachable|resol|http|gaierror|peer|lighthouse|rendezvous"
-    r"|Dist\w*Error|GroupFailed|RecoveryFailed|StepInterrupted|OperationsDiffer|Node\w+:",
-    re.IGNORECASE,
-)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Raised:
     """An exception that has ended a script."""
 
-    # This is one line, such as "ValueError: bad record, train.py:48".
+    # This is one line, such as "ValueError: bad record, train.py:48". It is for people.
     cause: str
+    blame: Blame
     stack: str
     at: float  # seconds since the epoch
 
@@ -95,16 +85,13 @@ class Failure:
     def would_fail_again(self) -> bool:
         """Whether the script or its command line seems to be wrong, so that no restart helps."""
         was_never_started = self.pid == 0
-        return (
-            was_never_started
-            or self.status.code == CODE_USAGE
-            or WOULD_FAIL_AGAIN.match(self.cause) is not None
-        )
+        has_raised_mistake = self.raised is not None and self.raised.blame.is_mistake
+        return was_never_started or self.status.code == CODE_USAGE or has_raised_mistake
 
     @property
     def is_of_the_script(self) -> bool:
         """Whether the worker raised an exception that no peer or network seems to have caused."""
-        return self.raised is not None and EXTERNAL_CAUSE.search(self.cause) is None
+        return self.raised is not None and not self.raised.blame.is_external
 
 
 def first_failure(failures: Sequence[Failure]) -> Failure:
@@ -148,13 +135,21 @@ def read_error(path: str) -> Raised | None:
             type_and_text = entry.get("message")
             exception_text = str(type_and_text).partition(": ")[2]
             extra = entry.get("extraInfo")
-            callstack = extra.get("py_callstack") if isinstance(extra, dict) else None
-            stack = callstack or type_and_text or NOT_AVAILABLE
+            if not isinstance(extra, dict):
+                extra = {}
+            stack = extra.get("py_callstack") or type_and_text or NOT_AVAILABLE
+            related_types = [str(name) for name in extra.get("everstep_types", [])]
         else:
             exception_text = ""
             stack = entry
-        cause = _cause_in(_without_quoted_frames(str(stack), exception_text))
-        return Raised(cause=cause, stack=str(stack), at=at)
+            related_types = []
+        printed, where = _last_exception(_without_quoted_frames(str(stack), exception_text))
+        return Raised(
+            cause=_cause_line(printed, where),
+            blame=blame_for(printed, related_types),
+            stack=str(stack),
+            at=at,
+        )
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
@@ -163,8 +158,8 @@ def _without_quoted_frames(stack: str, text: str) -> str:
     """Return the stack without the frames that the exception's own `text` quotes.
 
     Suppose that a script raises `OSError(f"cannot read a.bin: {traceback.format_exc()}")`. Then the
-    last frames in `stack` are part of that message. `_cause_in` reports what follows the last
-    frame, so it would show only the quoted exception, and "cannot read a.bin" would be lost.
+    last frames in `stack` are part of that message. `_last_exception` takes what follows the last
+    frame, so it would find only the quoted exception, and "cannot read a.bin" would be lost.
 
     When a DataLoader re-raises its worker's exception, the quoted exception is the one that
     matters. So in that case the frames stay.
@@ -181,7 +176,7 @@ def _without_quoted_frames(stack: str, text: str) -> str:
     return stack.removesuffix(text) + " ".join([before_frames, *quoted_exception])
 
 
-def _cause_in(stack: str) -> str:
+def _last_exception(stack: str) -> tuple[str, str]:
     """Return the exception that a traceback ends with, and the script's own innermost line.
 
     A DataLoader re-raises its worker's exception with the original traceback in the message. The
@@ -192,14 +187,19 @@ def _cause_in(stack: str) -> str:
     # Skip the last frame's source line, and the ^^^ markers under it.
     while lines and (not lines[0].strip() or lines[0].startswith(" ")):
         del lines[0]
-    message = " ".join(" ".join(lines).split())
-    message = MODULE_PREFIX.sub("", message).removeprefix("SystemExit: ")
+    printed = " ".join(" ".join(lines).split())
+    printed = MODULE_PREFIX.sub("", printed).removeprefix("SystemExit: ")
+    where = own_line([(frame["file"], frame["line"]) for frame in reversed(frames)])
+    return printed, where
+
+
+def _cause_line(message: str, where: str) -> str:
+    """Return the line that tells people of an exception, and where in the script it was raised."""
     if message.isdigit():
         message = f"exit code {message}"
     # Cut a long message in the middle: its start has the problem, and its end the remedy.
     if len(message) > CAUSE_CHARS_MAX:
         message = f"{message[: CAUSE_CHARS_MAX // 2]} … {message[-CAUSE_CHARS_MAX // 2 :]}"
-    where = own_line([(frame["file"], frame["line"]) for frame in reversed(frames)])
     return f"{message}, {where}" if where else message
 
 

@@ -1,0 +1,87 @@
+"""Tells from a worker's exception whether the script is to blame, and whether a restart may help.
+
+The exception comes from an error file, which torch's `@record` or any other program may have
+written. A DataLoader even passes on its worker's exception only as text. So this is the border at
+which the name of the type and the exception's own message become a typed value, `Blame`. The names
+of source files and their lines play no part.
+
+In doubt a rule lets the group restart, since a needless restart costs less than an ended job.
+"""
+
+import dataclasses
+import re
+from collections.abc import Sequence
+
+# These types point to a mistake in the script, its settings or its installation. Their subclasses
+# do not count: StorageFailed is a ConfigError, but may pass with a restart.
+MISTAKE_TYPES = frozenset(
+    {
+        "SyntaxError",
+        "IndentationError",
+        "TabError",
+        "ImportError",
+        "ModuleNotFoundError",
+        "NameError",
+        "ConfigError",
+    }
+)
+# `python -m` and lazy importers report a missing module with another type, but with these words.
+MISSING_MODULE = re.compile(r"\bNo module named\b")
+# The words count only this close to the start or the end of the text. The middle of a long message
+# may mention an optional module in passing.
+MISSING_MODULE_WITHIN_CHARS = 300
+
+# This matches the names of types that point to a peer, the lighthouse or the network. It is a
+# pattern because every library has its own, such as ReadTimeout or EndpointConnectionError.
+EXTERNAL_TYPE = re.compile(
+    r"Connect|Network|Timed?Out|Unreachable|Resol|HTTP|Peer|Lighthouse|Rendezvous"
+    r"|gaierror|BrokenPipe|URLError|SSL\w*Error|IncompleteRead"
+    r"|Dist\w*Error|GroupFailed|RecoveryFailed|StepInterrupted|OperationsDiffer|Node\w"
+    # The lighthouse has ended a stuck process, which may only have waited for a slow server.
+    r"|^Hang$",
+    re.IGNORECASE,
+)
+# Gloo, NCCL and many clients raise a plain RuntimeError or OSError, so only the message can tell.
+EXTERNAL_MESSAGE = re.compile(
+    r"connect|network|timed? ?out|unreachable|http|peer|lighthouse|rendezvous"
+    r"|broken pipe|no route to host|name or service not known|\bdns\b|resolv"
+    # The word "resolution" alone may be about an image.
+    r"|(name|host|address|endpoint|service)\W*resolution|resolution\W*(fail|error)"
+    # A message may quote another exception, or name the node that has failed.
+    r"|gaierror|Dist\w*Error|GroupFailed|RecoveryFailed|StepInterrupted|OperationsDiffer|Node\w+:",
+    re.IGNORECASE,
+)
+# Python prints an exception as "TYPE: message", or as "TYPE" if it has no message.
+PRINTED_TYPE = re.compile(r"(?P<name>[\w.<>]+)(:|$)")
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Blame:
+    """What an exception says about the reason of a failure.
+
+    Both fields may be true, as for a ConfigError about the address of the lighthouse.
+    """
+
+    # The script, its settings or its installation are wrong, so no restart helps.
+    is_mistake: bool
+    # A peer, the lighthouse or the network seems to have caused the exception.
+    is_external: bool
+
+
+def blame_for(printed: str, related_types: Sequence[str]) -> Blame:
+    """Judge an exception that Python has printed as `printed`, such as "ValueError: bad record".
+
+    After `sys.exit("no data")` that is only the message. `related_types` has the names of the
+    exception's classes and those of its causes, if monitor/error_file.py has recorded them.
+    """
+    found = PRINTED_TYPE.match(printed)
+    type_name = found["name"] if found else ""
+    message = printed[found.end() :] if found else printed
+
+    edges = (printed[:MISSING_MODULE_WITHIN_CHARS], printed[-MISSING_MODULE_WITHIN_CHARS:])
+    lacks_module = any(MISSING_MODULE.search(edge) for edge in edges)
+    has_external_type = any(EXTERNAL_TYPE.search(name) for name in (type_name, *related_types))
+    return Blame(
+        is_mistake=type_name in MISTAKE_TYPES or lacks_module,
+        is_external=has_external_type or EXTERNAL_MESSAGE.search(message) is not None,
+    )
