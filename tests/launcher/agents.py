@@ -41,8 +41,10 @@ def start_agent(
 
 
 def run_command(spawn: Spawner, folder: Path, *arguments: str) -> Spawned:
-    """`everstep run` with the log that people see."""
-    return spawn(["-m", "everstep.cli", "run", *arguments], env={**QUIET, "TMPDIR": str(folder)})
+    """Start `everstep run` with the log that people see. Its script can import `tests.kit`."""
+    paths = filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])
+    env = QUIET | {"PYTHONPATH": os.pathsep.join(paths), "TMPDIR": str(folder)}
+    return spawn(["-m", "everstep.cli", "run", *arguments], env=env)
 
 
 def script(folder: Path, source: str, name: str = "script.py") -> str:

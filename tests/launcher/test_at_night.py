@@ -26,17 +26,15 @@ TRAIN = """
 import os, pathlib, sys, threading, time
 import torch
 import everstep as es
+from tests.kit.loop import make_step, wrap
 
 group, folder = os.environ.get("REPLICA_GROUP_ID"), pathlib.Path(sys.argv[1])
 with es.Manager() as manager:
     net = torch.nn.Linear(4, 1)
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.01))
+    model, optimizer = wrap(manager, net)
     es.Checkpointer(manager, folder / "checkpoints", every_steps=20)
     for step in manager.steps(100_000):
-        optimizer.zero_grad()
-        model(torch.randn(2, 4)).square().mean().backward()
-        optimizer.step()
+        make_step(model, optimizer, torch.randn(2, 4))
         if (folder / f"break {group}").exists():
             raise ValueError("<!channel> $(touch ran)")
         if (folder / f"hang {group}").exists():

@@ -255,15 +255,13 @@ if os.environ["REPLICA_GROUP_ID"] == "b":
     import no_such_module
 import torch
 import everstep as es
+from tests.kit.loop import make_step, wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager(replica_groups=1) as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+    model, optimizer = wrap(manager, net)
     began_at = time.monotonic()
     while not is_there("end"):
-        optimizer.zero_grad()
-        model(torch.randn(8, 4)).square().mean().backward()
-        optimizer.step()
+        make_step(model, optimizer, torch.randn(8, 4))
         if time.monotonic() > began_at + 1.5:  # the lighthouse has heard of a step
             open(os.path.join(folder, "has trained"), "w").close()
 """
@@ -402,6 +400,7 @@ TRAINS = """
 import os, sys, time
 import torch
 import everstep as es
+from tests.kit.loop import wrap
 
 torch.set_num_threads(1)
 group, restart = os.environ["REPLICA_GROUP_ID"], os.environ["TORCHELASTIC_RESTART_COUNT"]
@@ -414,8 +413,7 @@ def wait_for(name):
 
 try:
     with es.Manager() as manager:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+        model, optimizer = wrap(manager, net)
         alone = 0
         while not os.path.exists(os.path.join(folder, "end")):
             optimizer.zero_grad()
@@ -485,14 +483,14 @@ CLEANS_UP_INSIDE = """
 import os, sys, time
 import torch
 import everstep as es
+from tests.kit.loop import wrap
 
 torch.set_num_threads(1)
 group, went_on = os.environ["REPLICA_GROUP_ID"], sys.argv[1]
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
     try:
-        model = es.DistributedDataParallel(manager, net)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+        model, optimizer = wrap(manager, net)
         while not os.path.exists(went_on):
             optimizer.zero_grad()
             if group == "1" and manager.current_step() == 20:
@@ -528,16 +526,15 @@ HANGS = """
 import os, sys, threading
 import torch
 import everstep as es
+from tests.kit.loop import make_step, wrap
 def read_from_nfs():
     threading.Event().wait()
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+    model, optimizer = wrap(manager, net)
     while True:
-        optimizer.zero_grad()
-        model(torch.randn(8, 4)).square().mean().backward()
-        if optimizer.step().step == 20 and os.environ["REPLICA_GROUP_ID"] == "1":
+        result = make_step(model, optimizer, torch.randn(8, 4))
+        if result.step == 20 and os.environ["REPLICA_GROUP_ID"] == "1":
             read_from_nfs()
 """
 
@@ -561,7 +558,7 @@ def test_a_group_that_hangs_is_told_with_the_line_where_it_does(
         )
         wait_until(lambda: incidents(agent), START_S)
         assert (
-            "group 1 died (Hang: it stood still while the others waited, script.py:6, "
+            "group 1 died (Hang: it stood still while the others waited, script.py:7, "
             in incidents(agent)[0]
         )
         agent.kill(signal.SIGTERM)
@@ -607,10 +604,10 @@ def test_the_death_of_a_node_is_one_line_on_the_others(spawn: Spawner, tmp_path:
 FORGETS_TO_STEP = """
 import torch
 import everstep as es
+from tests.kit.loop import wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+    model, optimizer = wrap(manager, net)
     for _ in range(50):
         optimizer.zero_grad()
         model(torch.randn(8, 4)).square().mean().backward()
@@ -633,16 +630,14 @@ RESUMES = """
 import sys
 import torch
 import everstep as es
+from tests.kit.loop import make_step, wrap
 torch.set_num_threads(1)
 net = torch.nn.Linear(4, int(sys.argv[1]))
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.01))
+    model, optimizer = wrap(manager, net)
     es.Checkpointer(manager, sys.argv[2], every_steps=1)
     while manager.current_step() < 3:
-        optimizer.zero_grad()
-        model(torch.randn(8, 4)).square().mean().backward()
-        optimizer.step()
+        make_step(model, optimizer, torch.randn(8, 4))
 """
 
 

@@ -19,13 +19,13 @@ TRAIN = """
 import os, pathlib, sys, threading, time
 import torch
 import everstep as es
+from tests.kit.loop import wrap
 
 folder, hangs_in = pathlib.Path(sys.argv[1]), int(sys.argv[2])
 is_back = os.environ["REPLICA_GROUP_ID"] == "1" and (folder / "killed").exists()
 with es.Manager() as manager:
     net = torch.nn.Linear(4, 1)
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.01))
+    model, optimizer = wrap(manager, net)
     es.Checkpointer(manager, folder / "checkpoints", every_steps=1000)
     for passes, step in enumerate(manager.steps(100_000), 1):
         optimizer.zero_grad()

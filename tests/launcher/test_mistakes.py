@@ -20,10 +20,10 @@ LIMIT_S = 5.0
 DEADLINE_S = 60.0  # on a busy machine, where it is tried again
 HAS_NO_BATCH = """
 import torch, everstep as es
+from tests.kit.loop import wrap
 net = torch.nn.Linear(4, 1)
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, net)
     print("up", flush=True)
     for x in torch.utils.data.DataLoader(torch.ones(5, 4), batch_size=16, drop_last=True):
         model(x).sum().backward()

@@ -21,6 +21,7 @@ TRAIN = """
 import contextlib, sys, time
 import torch
 import everstep as es
+from tests.kit.loop import make_step, wrap
 
 manager = es.Manager()
 with contextlib.ExitStack() as stack:
@@ -29,12 +30,9 @@ with contextlib.ExitStack() as stack:
     else:
         manager.start().leave_with_script()
     net = torch.nn.Linear(4, 1)
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.01))
+    model, optimizer = wrap(manager, net)
     for step in manager.steps(1_000_000):
-        optimizer.zero_grad()
-        model(torch.randn(2, 4)).square().mean().backward()
-        optimizer.step()
+        make_step(model, optimizer, torch.randn(2, 4))
         time.sleep(0.05)
 """
 

@@ -31,19 +31,17 @@ TRAIN = """
 import os, pathlib, sys, time
 import torch
 import everstep as es
+from tests.kit.loop import make_step, wrap
 
 group, folder = os.environ["REPLICA_GROUP_ID"], pathlib.Path(sys.argv[1])
 (folder / f"pid {group}").write_text(str(os.getpid()))
 with es.Manager() as manager:
     net = torch.nn.Linear(4, 1)
-    model = es.DistributedDataParallel(manager, net)
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, net)
     for _ in manager.steps(1_000_000):
         if (folder / f"break {group}").exists():
             raise ValueError("<b>corrupt</b> record 1234")
-        optimizer.zero_grad()
-        model(torch.ones(2, 4)).sum().backward()
-        optimizer.step()
+        make_step(model, optimizer, torch.ones(2, 4))
         manager.metrics(loss=0.125)
         time.sleep(0.01)
 """

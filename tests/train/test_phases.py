@@ -18,15 +18,13 @@ STEPS = 8
 SCRIPT = """
 import threading, torch
 import everstep as es
+from tests.kit.loop import make_step, wrap
 torch.set_num_threads(1)
 with es.Manager() as manager:
-    model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
-    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
+    model, optimizer = wrap(manager, torch.nn.Linear(2, 1))
     def stuck_layer(): threading.Event().wait()
     for step in range(4):
-        optimizer.zero_grad()
-        model(torch.ones(1, 2)).sum().backward()
-        optimizer.step()
+        make_step(model, optimizer, torch.ones(1, 2))
     stuck_layer()
 """
 

@@ -7,7 +7,7 @@ import torch
 
 import everstep as es
 from tests.kit.groups import run_groups
-from tests.kit.loop import make_step, wrap
+from tests.kit.loop import make_step, sgd, wrap
 
 
 def step_once(optimizer: es.Optimizer, loss: Callable[[], torch.Tensor]) -> None:
@@ -19,7 +19,7 @@ def step_once(optimizer: es.Optimizer, loss: Callable[[], torch.Tensor]) -> None
 def test_a_model_that_is_not_wrapped() -> None:
     net = torch.nn.Linear(4, 1)
     with es.Manager() as manager:
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        optimizer = es.Optimizer(manager, sgd(net))
         with pytest.raises(es.ConfigError, match="wrap the model"):
             step_once(optimizer, lambda: net(torch.ones(2, 4)).sum())
 
@@ -37,7 +37,7 @@ def test_a_loss_whose_weights_nobody_averages() -> None:
 def test_gradients_that_the_script_averages_itself_are_well() -> None:
     net = torch.nn.Linear(4, 1)
     with es.Manager() as manager:
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        optimizer = es.Optimizer(manager, sgd(net))
         net(torch.ones(2, 4)).sum().backward()
         for parameter in net.parameters():
             assert parameter.grad is not None
@@ -47,12 +47,12 @@ def test_gradients_that_the_script_averages_itself_are_well() -> None:
 
 def test_an_optimizer_that_is_not_wrapped() -> None:
     net = torch.nn.Linear(4, 1)
-    sgd = torch.optim.SGD(net.parameters(), lr=0.1)
+    unwrapped = sgd(net)
     with es.Manager() as manager:
         model = es.DistributedDataParallel(manager, net)
         model(torch.ones(2, 4)).sum().backward()
         with pytest.raises(es.ConfigError, match=r"optimizer = es\.Optimizer"):
-            sgd.step()
+            unwrapped.step()
 
 
 def test_an_optimizer_whose_name_another_has_taken() -> None:
@@ -68,7 +68,7 @@ def test_an_optimizer_whose_name_another_has_taken() -> None:
 
 def test_an_optimizer_that_steps_within_the_backward_pass() -> None:
     net = torch.nn.Linear(4, 1, bias=False)
-    optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
+    optimizer = sgd(net)
     net.weight.register_post_accumulate_grad_hook(lambda _: optimizer.step())  # type: ignore[no-untyped-call]
     with (
         es.Manager() as manager,
@@ -163,9 +163,7 @@ def test_other_settings_in_one_group_give_way_to_those_of_the_first_and_that_is_
     def train(manager: es.Manager, group: int) -> tuple[bool, float]:
         first = torch.nn.Linear(4, 2).requires_grad_(group == 0)
         net = torch.nn.Sequential(first, torch.nn.Linear(2, 1))
-        model, optimizer = wrap(
-            manager, net, torch.optim.SGD(net.parameters(), lr=0.1 if group == 0 else 0.2)
-        )
+        model, optimizer = wrap(manager, net, sgd(net, lr=0.1 if group == 0 else 0.2))
         for _ in range(3):
             make_step(model, optimizer, torch.ones(2, 4))
         return first.weight.requires_grad, float(optimizer.param_groups[0]["lr"])

@@ -8,7 +8,7 @@ import torch.distributed.checkpoint as dcp
 
 import everstep as es
 from tests.kit.groups import Crash, run_groups
-from tests.kit.loop import assert_same_weights, make_step, wrap
+from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 
 
 class Summing(torch.nn.Module):
@@ -35,7 +35,7 @@ def batch(group):
 
 
 def wrap_slowly(manager, net):
-    return wrap(manager, net, torch.optim.SGD(net.parameters(), lr=1e-4))
+    return wrap(manager, net, sgd(net, lr=1e-4))
 
 
 def test_a_forward_pass_begins_with_the_first_groups_buffers_and_a_step_writes_none():
@@ -52,7 +52,7 @@ def test_an_aborted_step_gives_each_group_its_own_buffers_back(broadcast_buffers
     def script(manager, group):
         net = Summing()
         model = es.DistributedDataParallel(manager, net, broadcast_buffers=broadcast_buffers)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=1e-4))
+        optimizer = es.Optimizer(manager, sgd(net, lr=1e-4))
         make_step(model, optimizer, batch(group))
         manager.report_error(ValueError("a bad batch"))
         assert not make_step(model, optimizer, batch(group))
@@ -208,7 +208,7 @@ def test_evaluate_uses_the_first_groups_buffers_of_any_module_and_leaves_each_gr
     def script(manager, group):
         net, average = Summing(size, persistent=False), Summing()
         model = es.DistributedDataParallel(manager, net, broadcast_buffers=False)
-        optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=1e-4))
+        optimizer = es.Optimizer(manager, sgd(net, lr=1e-4))
         manager.register("average", average)
         make_step(model, optimizer, batch(group))
         average.total += 2 * batch(group)[0]

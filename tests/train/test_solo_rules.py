@@ -292,7 +292,7 @@ def test_a_scheduler_that_the_script_steps_as_well_is_an_error(manager: es.Manag
 
 
 def test_its_metrics_are_plain_numbers_that_add_up(manager: es.Manager) -> None:
-    optimizer = es.Optimizer(manager, torch.optim.SGD(net().parameters()))
+    optimizer = es.Optimizer(manager, sgd(net()))
     optimizer.zero_grad()
     found = manager.metrics(loss=torch.tensor(0.5, requires_grad=True))
     seconds = {name: value for name, value in found.items() if "seconds" in name}
