@@ -20,6 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 
+from everstep.core.types import joined
 from everstep.errors import ConfigError
 from everstep.settings.hosts import is_ipv6, is_loopback
 
@@ -67,7 +68,7 @@ class StoreHost:
             port = listener.getsockname()[1]
             self._send_command(group, host, listener)
         self._groups_with_old_store.add(group)
-        return _joined(host, port)
+        return joined((host, port))
 
     def reserve(self, group: str, host: str, port: int = ANY_PORT) -> str:
         """Return HOST:PORT for a store that the workers' rank 0 will open itself.
@@ -75,7 +76,7 @@ class StoreHost:
         For ANY_PORT this takes a free port and keeps it bound, so that nobody else is given it.
         """
         if port:
-            return _joined(host, port)
+            return joined((host, port))
         with self._lock:
             if (old := self._reserved.pop(group, None)) is not None:
                 old.close()
@@ -84,7 +85,7 @@ class StoreHost:
             # This socket never listens, so with SO_REUSEADDR rank 0 can still bind the same port.
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             bound.bind((ALL_INTERFACES, ANY_PORT))
-        return _joined(host, bound.getsockname()[1])
+        return joined((host, bound.getsockname()[1]))
 
     def close(self, group: str) -> None:
         """Close the group's store, if it has one."""
@@ -171,10 +172,6 @@ class StoreHost:
 
 def _family(host: str) -> socket.AddressFamily:
     return socket.AF_INET6 if is_ipv6(host) else socket.AF_INET
-
-
-def _joined(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def serve() -> None:

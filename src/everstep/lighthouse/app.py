@@ -28,6 +28,7 @@ from typing import NoReturn
 from aiohttp import web
 
 from everstep.core.lighthouse.successor import Successor
+from everstep.core.types import joined
 from everstep.lighthouse.announcer import announce
 from everstep.lighthouse.etcd import EtcdState
 from everstep.lighthouse.http_api import HttpApi
@@ -92,7 +93,7 @@ class Lighthouse:
         listener = bind_socket(self._settings)
         try:
             host, port = listener.getsockname()[:2]
-            self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+            self.address = joined((host, port))
             if self._state is not None:
                 self._exit_stack.callback(self._state.close)
                 # Lock the directory, or wait until this lighthouse is elected in etcd.
