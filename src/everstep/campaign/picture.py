@@ -15,8 +15,11 @@ GREY = "#8c959f"
 INK = "#1f2328"
 PANEL_WIDTH = 330
 HEIGHT = 360
-# The margins of a panel's plot.
-LEFT, RIGHT, TOP, BOTTOM = 48, 14, 92, 44
+# The margins of a panel's plot, in pixels.
+LEFT = 48
+RIGHT = 14
+TOP = 92
+BOTTOM = 44
 # The training loss is drawn as its mean over this many steps.
 SMOOTHED_STEPS = 30
 

@@ -54,7 +54,8 @@ def takes_before_step(decide: Callable[P, T]) -> Callable[P, T]:
     @functools.wraps(decide)
     def adapted(manager: Any, *args: Any, before_step: Any = None, **kwargs: Any) -> T:
         if args and not isinstance(args[0], str):
-            before_step, args = args[0], args[1:]
+            before_step = args[0]
+            args = args[1:]
         if before_step is not None:
             run_before_step(manager, before_step)
         call: Callable[..., T] = decide
@@ -130,7 +131,8 @@ def takes_close_scope(close: Callable[P, bool]) -> Callable[P, bool]:
     @functools.wraps(close)
     def adapted(node: Any, *args: Any, scope: Any = CloseScope.JOB, **kwargs: Any) -> bool:
         if args and isinstance(args[0], CloseScope):
-            scope, args = args[0], args[1:]
+            scope = args[0]
+            args = args[1:]
         if scope is CloseScope.ROUND:
             return bool(node.leave_round(args[0] if args else kwargs.get("reason", "")))
         call: Callable[..., bool] = close

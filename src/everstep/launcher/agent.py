@@ -431,7 +431,9 @@ class Agent:
             self._failure_news.log_directly(report)
 
     def _on_group_ended(self, ended: GroupEnded) -> None:
-        group, code, why = ended.group, ended.code, ended.why
+        group = ended.group
+        code = ended.code
+        why = ended.why
         if group in self._workers:
             self._workers[group].logs.finish()
         has_completed_training = self._final_report.note_end(ended)

@@ -142,7 +142,8 @@ class Checkpointer(Checkpoints):
 
         Rank 0 writes an empty file, the *probe*, and the other ranks look for it.
         """
-        self._rank, self._ranks = rank, ranks
+        self._rank = rank
+        self._ranks = ranks
         self._storage.open()
         start_id = secrets.token_hex(8)
         # If the storage is full, `write_probe` returns False, and the group starts without a probe.
@@ -194,7 +195,8 @@ class Checkpointer(Checkpoints):
         detail = "; it has no digests to check"
         if proof is not None:
             detail = f"; saved {format_time(proof.saved_at)}"
-        self._last_save_begun_step, self.saved_at = resumed.step, time.monotonic()
+        self._last_save_begun_step = resumed.step
+        self.saved_at = time.monotonic()
         self._warn_on_rank_0(
             "the job goes on at step %d, from %s (read in %.1f s%s)",
             resumed.step,

@@ -197,7 +197,8 @@ class Checkpoint:
     def _fetch(self, request: list[MetadataIndex]) -> list[tuple[MetadataIndex, bytes]]:
         """Read adjacent parts of one file at once, and verify them if there is a Proof."""
         places = [self._index.metadata.storage_data[index] for index in request]
-        name, start = places[0].relative_path, places[0].offset
+        name = places[0].relative_path
+        start = places[0].offset
         end = places[-1].offset + places[-1].length
         # The listing may be out of date, so renew it before calling the file too short.
         if self.size_by_file.get(name, 0) < end:

@@ -229,7 +229,8 @@ class Storage:
             self._fs.makedirs(posixpath.dirname(self._path(name)), exist_ok=True)
 
     def _rename(self, name: str, new_name: str) -> None:
-        old, new = self._path(name), self._path(new_name)
+        old = self._path(name)
+        new = self._path(new_name)
         if type(self._fs) is not LocalFileSystem:
             self._fs.mv(old, new)
             return
