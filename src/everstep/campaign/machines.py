@@ -23,7 +23,10 @@ _BOOT = (
 
 
 class Machines:
-    """`with Machines(names, folder, environ) as machines` makes them, with nothing running."""
+    """The emulated machines of a campaign, and the programs that run on them.
+
+    `with Machines(names, folder, environ) as machines` makes the machines, with nothing running.
+    """
 
     def __init__(self, names: Sequence[str], folder: Path, environ: Mapping[str, str]) -> None:
         self.network = Hosts(names)

@@ -13,7 +13,10 @@ _instance_numbers = itertools.count()
 
 
 class Hosts:
-    """`with Hosts(["a", "b"]) as hosts` makes them. All can reach each other at first."""
+    """A set of named hosts, each in its own network namespace.
+
+    `with Hosts(["a", "b"]) as hosts` makes the namespaces. At first all hosts can reach each other.
+    """
 
     def __init__(self, names: Iterable[str]) -> None:
         self._prefix = f"es{os.getpid()}-{next(_instance_numbers)}"
@@ -46,7 +49,7 @@ class Hosts:
         return f"10.77.{self._subnet_of[name]}.2"
 
     def lose(self, sender: str, receiver: str) -> None:
-        """From here on nothing that `sender` sends to `receiver` arrives."""
+        """Drop all packets that `sender` sends to `receiver` from now on."""
         if (sender, receiver) not in self._blocked_paths:
             self._blocked_paths.append((sender, receiver))
             self._blackhole_path("add", sender, receiver)

@@ -29,7 +29,7 @@ _Stack = tuple[tuple[CodeType, int], ...]
 
 
 class _Passage(enum.Enum):
-    """In which order the script has passed entrances and forward passes since the last vote."""
+    """The order of the script's entrances and forward passes since the last vote."""
 
     NOTHING = enum.auto()
     # A forward pass has come first.

@@ -73,7 +73,7 @@ class Access:
 
     @property
     def meeting(self) -> Meeting:
-        """Where the lighthouse and the workers' store are, and whether this node hosts them.
+        """Return where the lighthouse and the workers' store are, and if this node hosts them.
 
         This starts from the settings, and is corrected by what this node really hosts.
         """

@@ -175,7 +175,7 @@ class Gate:
             about = self._answer_hello(connection)
         except BlockingIOError:
             return None
-        except OSError:  # also NotProven
+        except OSError:  # includes NotProven
             self._drop(connection)
             return None
         if about is None:

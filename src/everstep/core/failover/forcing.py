@@ -17,7 +17,7 @@ TERMS_PER_ERA = 1 << 32
 
 
 class RollCall:
-    """Who has answered at each voter's address since a leader was last known."""
+    """Records who has answered at each voter's address since a leader was last known."""
 
     def __init__(self) -> None:
         # The key is the voter's id. The value says who has answered:
