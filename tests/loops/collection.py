@@ -10,7 +10,7 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, ge
 from torch.optim import lr_scheduler
 from torch.utils.checkpoint import checkpoint
 
-from tests.loops.kit import Kit, Loop
+from tests.loops.strategy import Loop, Strategy
 
 LOOPS: dict[str, Loop] = {}
 # of those whose sums come in another order; the others are equal to the bit
@@ -41,11 +41,14 @@ def sgd(module: torch.nn.Module, lr: float = 0.1) -> torch.optim.Optimizer:
 
 
 def train(
-    kit: Kit, module: torch.nn.Module, optimizer: torch.optim.Optimizer | None = None, **ddp: Any
+    strategy: Strategy,
+    module: torch.nn.Module,
+    optimizer: torch.optim.Optimizer | None = None,
+    **ddp: Any,
 ) -> None:
     """The loop of most tutorials."""
-    model, wrapped = kit.wrap(module, **ddp), kit.optimize(optimizer or sgd(module))
-    for x in kit.batches(6, 4):
+    model, wrapped = strategy.wrap(module, **ddp), strategy.optimize(optimizer or sgd(module))
+    for x in strategy.batches(6, 4):
         wrapped.zero_grad()
         model(x).float().square().mean().backward()
         wrapped.step()
@@ -55,25 +58,25 @@ def train(
 
 
 @loop
-def the_loop_of_most_tutorials(kit: Kit) -> None:
-    train(kit, net())
+def the_loop_of_most_tutorials(strategy: Strategy) -> None:
+    train(strategy, net())
 
 
 @loop
-def gradients_are_zeroed_after_the_step(kit: Kit) -> None:
+def gradients_are_zeroed_after_the_step(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         model(x).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
 
 
 @loop
-def gradients_are_zeroed_between_forward_and_backward(kit: Kit) -> None:
+def gradients_are_zeroed_between_forward_and_backward(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         loss = model(x).square().mean()
         optimizer.zero_grad(set_to_none=False)
         loss.backward()
@@ -81,10 +84,10 @@ def gradients_are_zeroed_between_forward_and_backward(kit: Kit) -> None:
 
 
 @loop
-def the_step_takes_a_closure(kit: Kit) -> None:
+def the_step_takes_a_closure(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
 
         def closure(x: torch.Tensor = x) -> torch.Tensor:
             optimizer.zero_grad()
@@ -96,12 +99,12 @@ def the_step_takes_a_closure(kit: Kit) -> None:
 
 
 @loop
-def evaluation_after_each_step(kit: Kit) -> None:
+def evaluation_after_each_step(strategy: Strategy) -> None:
     module = torch.nn.Sequential(
         torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 3)
     )
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
@@ -112,20 +115,20 @@ def evaluation_after_each_step(kit: Kit) -> None:
 
 
 @loop
-def torchs_ddp_inside(kit: Kit) -> None:
+def torchs_ddp_inside(strategy: Strategy) -> None:
     """As Lightning and accelerate make it by themselves wherever LOCAL_RANK is set."""
     of_this_process, _ = torch.distributed.new_subgroups(group_size=1)  # type: ignore[no-untyped-call]
-    train(kit, torch.nn.parallel.DistributedDataParallel(net(), process_group=of_this_process))
+    train(strategy, torch.nn.parallel.DistributedDataParallel(net(), process_group=of_this_process))
 
 
 # ---- several backward passes in a step
 
 
 @loop
-def accumulation_without_no_sync(kit: Kit) -> None:
+def accumulation_without_no_sync(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         for part in x.chunk(3):
             (model(part).square().mean() / 3).backward()
@@ -133,10 +136,10 @@ def accumulation_without_no_sync(kit: Kit) -> None:
 
 
 @within(1e-6)
-def accumulation_with_no_sync(kit: Kit) -> None:
+def accumulation_with_no_sync(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         first, second = x.chunk(2)
         with model.no_sync():
@@ -146,12 +149,12 @@ def accumulation_with_no_sync(kit: Kit) -> None:
 
 
 @loop
-def batch_norm_with_several_passes(kit: Kit) -> None:
+def batch_norm_with_several_passes(strategy: Strategy) -> None:
     module = torch.nn.Sequential(
         torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 3)
     )
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(8, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(8, 4):
         optimizer.zero_grad()
         for part in x.chunk(2):
             (model(part).square().mean() / 2).backward()
@@ -178,38 +181,38 @@ class Checkpointed(torch.nn.Module):
 
 
 @loop
-def reentrant_checkpoints(kit: Kit) -> None:
-    train(kit, Checkpointed([0, 1, 2], use_reentrant=True))
+def reentrant_checkpoints(strategy: Strategy) -> None:
+    train(strategy, Checkpointed([0, 1, 2], use_reentrant=True))
 
 
 @loop
-def checkpoints(kit: Kit) -> None:
-    train(kit, Checkpointed([0, 1, 2], use_reentrant=False))
+def checkpoints(strategy: Strategy) -> None:
+    train(strategy, Checkpointed([0, 1, 2], use_reentrant=False))
 
 
 @within(1e-6)
-def a_layer_in_several_checkpoints(kit: Kit) -> None:
-    train(kit, Checkpointed([0, 1, 2, 0], use_reentrant=False))
+def a_layer_in_several_checkpoints(strategy: Strategy) -> None:
+    train(strategy, Checkpointed([0, 1, 2, 0], use_reentrant=False))
 
 
 @within(1e-6)
-def a_layer_in_several_reentrant_checkpoints(kit: Kit) -> None:
-    train(kit, Checkpointed([0, 1, 2, 0, 1], use_reentrant=True), static_graph=True)
+def a_layer_in_several_reentrant_checkpoints(strategy: Strategy) -> None:
+    train(strategy, Checkpointed([0, 1, 2, 0, 1], use_reentrant=True), static_graph=True)
 
 
 # ---- several optimizers
 
 
 @loop
-def a_gan(kit: Kit) -> None:
+def a_gan(strategy: Strategy) -> None:
     maker = torch.nn.Sequential(
         torch.nn.Linear(4, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 2)
     )
     critic = torch.nn.Sequential(torch.nn.Linear(2, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1))
-    make, judge = kit.wrap(maker), kit.wrap(critic)
-    of_maker = kit.optimize(torch.optim.Adam(maker.parameters(), lr=0.01))
-    of_critic = kit.optimize(torch.optim.Adam(critic.parameters(), lr=0.01))
-    for noise in kit.batches(8, 4):
+    make, judge = strategy.wrap(maker), strategy.wrap(critic)
+    of_maker = strategy.optimize(torch.optim.Adam(maker.parameters(), lr=0.01))
+    of_critic = strategy.optimize(torch.optim.Adam(critic.parameters(), lr=0.01))
+    for noise in strategy.batches(8, 4):
         of_critic.zero_grad()
         (judge(noise[:, :2]) - 1).square().mean().backward()
         fake = make(noise)
@@ -223,12 +226,12 @@ def a_gan(kit: Kit) -> None:
 
 
 @loop
-def a_critic_that_makes_three_steps_and_clips_its_weights(kit: Kit) -> None:
+def a_critic_that_makes_three_steps_and_clips_its_weights(strategy: Strategy) -> None:
     maker, critic = torch.nn.Linear(4, 2), torch.nn.Linear(2, 1)
-    make, judge = kit.wrap(maker), kit.wrap(critic)
-    of_maker = kit.optimize(torch.optim.RMSprop(maker.parameters(), lr=0.01))
-    of_critic = kit.optimize(torch.optim.RMSprop(critic.parameters(), lr=0.01))
-    for noise in kit.batches(9, 4):
+    make, judge = strategy.wrap(maker), strategy.wrap(critic)
+    of_maker = strategy.optimize(torch.optim.RMSprop(maker.parameters(), lr=0.01))
+    of_critic = strategy.optimize(torch.optim.RMSprop(critic.parameters(), lr=0.01))
+    for noise in strategy.batches(9, 4):
         for part in noise.chunk(3):
             of_critic.zero_grad()
             with torch.no_grad():
@@ -245,16 +248,16 @@ def a_critic_that_makes_three_steps_and_clips_its_weights(kit: Kit) -> None:
 
 
 @loop
-def two_optimizers_after_one_backward_pass(kit: Kit) -> None:
+def two_optimizers_after_one_backward_pass(strategy: Strategy) -> None:
     module = net()
-    model = kit.wrap(module)
+    model = strategy.wrap(module)
     weights = [p for p in module.parameters() if p.ndim == 2]
     biases = [p for p in module.parameters() if p.ndim < 2]
     optimizers = [
-        kit.optimize(torch.optim.SGD(weights, lr=0.1)),
-        kit.optimize(torch.optim.AdamW(biases, lr=0.01)),
+        strategy.optimize(torch.optim.SGD(weights, lr=0.1)),
+        strategy.optimize(torch.optim.AdamW(biases, lr=0.01)),
     ]
-    for x in kit.batches(6, 4):
+    for x in strategy.batches(6, 4):
         for optimizer in optimizers:
             optimizer.zero_grad()
         model(x).square().mean().backward()
@@ -266,10 +269,10 @@ def two_optimizers_after_one_backward_pass(kit: Kit) -> None:
 
 
 @loop
-def parameters_in_bfloat16(kit: Kit) -> None:
+def parameters_in_bfloat16(strategy: Strategy) -> None:
     module = net().bfloat16()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x.bfloat16()).float().square().mean().backward()
         optimizer.step()
@@ -290,15 +293,18 @@ class InDoublePrecision(torch.nn.Module):
 
 
 @loop
-def parameters_of_three_dtypes(kit: Kit) -> None:
-    train(kit, InDoublePrecision())
+def parameters_of_three_dtypes(strategy: Strategy) -> None:
+    train(strategy, InDoublePrecision())
 
 
 @loop
-def complex_parameters(kit: Kit) -> None:
+def complex_parameters(strategy: Strategy) -> None:
     module = torch.nn.Linear(4, 3, dtype=torch.complex64)
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.SGD(module.parameters(), lr=0.1))
-    for x in kit.batches(6, 4):
+    model, optimizer = (
+        strategy.wrap(module),
+        strategy.optimize(torch.optim.SGD(module.parameters(), lr=0.1)),
+    )
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x.to(torch.complex64)).abs().mean().backward()
         optimizer.step()
@@ -317,8 +323,8 @@ class Tied(torch.nn.Module):
 
 
 @loop
-def tied_weights(kit: Kit) -> None:
-    train(kit, Tied())
+def tied_weights(strategy: Strategy) -> None:
+    train(strategy, Tied())
 
 
 class Branches(torch.nn.Module):
@@ -334,23 +340,26 @@ class Branches(torch.nn.Module):
 
 
 @loop
-def unused_parameters(kit: Kit) -> None:
-    train(kit, Branches(), find_unused_parameters=True)
+def unused_parameters(strategy: Strategy) -> None:
+    train(strategy, Branches(), find_unused_parameters=True)
 
 
 @loop
-def frozen_layers(kit: Kit) -> None:
+def frozen_layers(strategy: Strategy) -> None:
     module = net()
     module[0].requires_grad_(False)
-    train(kit, module)
+    train(strategy, module)
 
 
 @loop
-def layers_unfrozen_later(kit: Kit) -> None:
+def layers_unfrozen_later(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module, find_unused_parameters=True), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
-        module[0].requires_grad_(kit.step >= 2)
+    model, optimizer = (
+        strategy.wrap(module, find_unused_parameters=True),
+        strategy.optimize(sgd(module)),
+    )
+    for x in strategy.batches(6, 4):
+        module[0].requires_grad_(strategy.step >= 2)
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
@@ -366,48 +375,53 @@ class WeighedLoss(torch.nn.Module):
 
 
 @loop
-def a_loss_with_weights_of_its_own(kit: Kit) -> None:
+def a_loss_with_weights_of_its_own(strategy: Strategy) -> None:
     module, weighed = net(), WeighedLoss()
-    model, loss = kit.wrap(module), kit.wrap(weighed)
-    optimizer = kit.optimize(torch.optim.SGD([*module.parameters(), *weighed.parameters()], lr=0.1))
-    for x in kit.batches(6, 4):
+    model, loss = strategy.wrap(module), strategy.wrap(weighed)
+    optimizer = strategy.optimize(
+        torch.optim.SGD([*module.parameters(), *weighed.parameters()], lr=0.1)
+    )
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         loss(model(x)).backward()
         optimizer.step()
 
 
 @loop
-def sparse_embeddings(kit: Kit) -> None:
-    module = torch.nn.Embedding(10, 4, sparse=True)
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.SGD(module.parameters(), lr=0.1))
-    for x in kit.batches(6):
-        optimizer.zero_grad()
-        model(x.abs().mul(3).long().clamp(max=9)).square().sum().backward()
-        optimizer.step()
-
-
-@loop
-def sparse_embeddings_with_sparse_adam(kit: Kit) -> None:
+def sparse_embeddings(strategy: Strategy) -> None:
     module = torch.nn.Embedding(10, 4, sparse=True)
     model, optimizer = (
-        kit.wrap(module),
-        kit.optimize(torch.optim.SparseAdam(list(module.parameters()), lr=0.1)),
+        strategy.wrap(module),
+        strategy.optimize(torch.optim.SGD(module.parameters(), lr=0.1)),
     )
-    for x in kit.batches(6):
+    for x in strategy.batches(6):
         optimizer.zero_grad()
         model(x.abs().mul(3).long().clamp(max=9)).square().sum().backward()
         optimizer.step()
 
 
 @loop
-def a_parameter_group_added_later(kit: Kit) -> None:
+def sparse_embeddings_with_sparse_adam(strategy: Strategy) -> None:
+    module = torch.nn.Embedding(10, 4, sparse=True)
+    model, optimizer = (
+        strategy.wrap(module),
+        strategy.optimize(torch.optim.SparseAdam(list(module.parameters()), lr=0.1)),
+    )
+    for x in strategy.batches(6):
+        optimizer.zero_grad()
+        model(x.abs().mul(3).long().clamp(max=9)).square().sum().backward()
+        optimizer.step()
+
+
+@loop
+def a_parameter_group_added_later(strategy: Strategy) -> None:
     module = net()
     model, optimizer = (
-        kit.wrap(module),
-        kit.optimize(torch.optim.SGD(module[2].parameters(), lr=0.1)),
+        strategy.wrap(module),
+        strategy.optimize(torch.optim.SGD(module[2].parameters(), lr=0.1)),
     )
-    for x in kit.batches(6, 4):
-        if kit.step >= 2 and len(optimizer.param_groups) == 1:
+    for x in strategy.batches(6, 4):
+        if strategy.step >= 2 and len(optimizer.param_groups) == 1:
             optimizer.add_param_group({"params": list(module[0].parameters()), "lr": 0.01})
         optimizer.zero_grad(set_to_none=True)
         module.zero_grad()
@@ -416,10 +430,10 @@ def a_parameter_group_added_later(kit: Kit) -> None:
 
 
 @loop
-def weight_and_spectral_norm(kit: Kit) -> None:
+def weight_and_spectral_norm(strategy: Strategy) -> None:
     first = torch.nn.utils.parametrizations.weight_norm(torch.nn.Linear(4, 8))
     last = torch.nn.utils.parametrizations.spectral_norm(torch.nn.Linear(8, 3))
-    train(kit, torch.nn.Sequential(first, torch.nn.Tanh(), last))
+    train(strategy, torch.nn.Sequential(first, torch.nn.Tanh(), last))
 
 
 # ---- kinds of buffers
@@ -445,10 +459,10 @@ class Buffers(torch.nn.Module):
 
 
 @loop
-def buffers_of_many_dtypes_and_one_that_no_checkpoint_has(kit: Kit) -> None:
+def buffers_of_many_dtypes_and_one_that_no_checkpoint_has(strategy: Strategy) -> None:
     module = Buffers()
-    train(kit, module)
-    kit.keep(module.seen)
+    train(strategy, module)
+    strategy.keep(module.seen)
 
 
 class Growing(torch.nn.Module):
@@ -466,45 +480,49 @@ class Growing(torch.nn.Module):
 
 
 @loop
-def a_buffer_that_grows(kit: Kit) -> None:
+def a_buffer_that_grows(strategy: Strategy) -> None:
     module = Growing()
-    train(kit, module, sgd(module, lr=0.01), broadcast_buffers=False)
+    train(strategy, module, sgd(module, lr=0.01), broadcast_buffers=False)
 
 
 # ---- memory formats and optimizers' implementations
 
 
 @loop
-def channels_last_with_a_fused_optimizer(kit: Kit) -> None:
+def channels_last_with_a_fused_optimizer(strategy: Strategy) -> None:
     module = torch.nn.Sequential(torch.nn.Conv2d(2, 6, 3), torch.nn.Conv2d(6, 3, 3))
     module = module.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     model, optimizer = (
-        kit.wrap(module),
-        kit.optimize(torch.optim.AdamW(module.parameters(), lr=0.01, fused=True)),
+        strategy.wrap(module),
+        strategy.optimize(torch.optim.AdamW(module.parameters(), lr=0.01, fused=True)),
     )
-    for x in kit.batches(3, 2, 8, 8):
+    for x in strategy.batches(3, 2, 8, 8):
         optimizer.zero_grad()
         model(x.to(memory_format=torch.channels_last)).square().mean().backward()
         optimizer.step()
 
 
 @loop
-def a_foreach_optimizer(kit: Kit) -> None:
+def a_foreach_optimizer(strategy: Strategy) -> None:
     module = net()
-    train(kit, module, torch.optim.AdamW(module.parameters(), lr=0.01, foreach=True))
+    train(strategy, module, torch.optim.AdamW(module.parameters(), lr=0.01, foreach=True))
 
 
 @loop
-def a_capturable_optimizer_with_a_tensor_as_learning_rate(kit: Kit) -> None:
+def a_capturable_optimizer_with_a_tensor_as_learning_rate(strategy: Strategy) -> None:
     module = net()
-    train(kit, module, torch.optim.Adam(module.parameters(), lr=torch.tensor(0.01), foreach=False))
+    train(
+        strategy,
+        module,
+        torch.optim.Adam(module.parameters(), lr=torch.tensor(0.01), foreach=False),
+    )
 
 
 @loop
-def optimizer_hooks(kit: Kit) -> None:
+def optimizer_hooks(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    steps = kit.register("steps", Counted())
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    steps = strategy.register("steps", Counted())
 
     def halve(*_: object) -> None:
         steps.number += 1
@@ -514,11 +532,11 @@ def optimizer_hooks(kit: Kit) -> None:
 
     optimizer.register_step_pre_hook(halve)
     optimizer.register_step_post_hook(halve)
-    for x in kit.batches(6, 4):
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
-    kit.keep(torch.tensor(steps.number))
+    strategy.keep(torch.tensor(steps.number))
 
 
 class Counted:
@@ -535,10 +553,10 @@ class Counted:
 
 
 @loop
-def autocast(kit: Kit) -> None:
+def autocast(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         with torch.autocast("cpu", torch.bfloat16):
             loss = model(x).float().square().mean()
@@ -546,41 +564,43 @@ def autocast(kit: Kit) -> None:
         optimizer.step()
 
 
-def _with_a_scaler(kit: Kit, optimizer: torch.optim.Optimizer, module: torch.nn.Module) -> None:
-    model, wrapped = kit.wrap(module), kit.optimize(optimizer)
-    scaler = kit.register(
+def _with_a_scaler(
+    strategy: Strategy, optimizer: torch.optim.Optimizer, module: torch.nn.Module
+) -> None:
+    model, wrapped = strategy.wrap(module), strategy.optimize(optimizer)
+    scaler = strategy.register(
         "scaler", torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=2)
     )
-    for number, x in enumerate(kit.batches(6, 4)):
+    for number, x in enumerate(strategy.batches(6, 4)):
         wrapped.zero_grad()
         scaler.scale(model(x * (float("inf") if number == 2 else 1.0)).square().mean()).backward()
         scaler.unscale_(wrapped)
         torch.nn.utils.clip_grad_norm_(module.parameters(), 0.5)
         scaler.step(wrapped)
         scaler.update()
-    kit.keep(torch.tensor(scaler.get_scale()))
+    strategy.keep(torch.tensor(scaler.get_scale()))
 
 
 @loop
-def a_grad_scaler_with_an_overflow(kit: Kit) -> None:
+def a_grad_scaler_with_an_overflow(strategy: Strategy) -> None:
     module = net()
-    _with_a_scaler(kit, sgd(module), module)
+    _with_a_scaler(strategy, sgd(module), module)
 
 
 @loop
-def a_grad_scaler_with_an_overflow_and_a_fused_optimizer(kit: Kit) -> None:
+def a_grad_scaler_with_an_overflow_and_a_fused_optimizer(strategy: Strategy) -> None:
     module = net()
-    _with_a_scaler(kit, torch.optim.AdamW(module.parameters(), lr=0.01, fused=True), module)
+    _with_a_scaler(strategy, torch.optim.AdamW(module.parameters(), lr=0.01, fused=True), module)
 
 
 # ---- gradients in the script's hands
 
 
 @loop
-def clipping(kit: Kit) -> None:
+def clipping(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
@@ -588,10 +608,10 @@ def clipping(kit: Kit) -> None:
 
 
 @loop
-def gradients_that_the_script_replaces(kit: Kit) -> None:
+def gradients_that_the_script_replaces(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         for parameter in module.parameters():
@@ -601,10 +621,10 @@ def gradients_that_the_script_replaces(kit: Kit) -> None:
 
 
 @within(1e-6)
-def a_gradient_penalty(kit: Kit) -> None:
+def a_gradient_penalty(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         y = model(x.requires_grad_())
         (slope,) = torch.autograd.grad(y.sum(), x, create_graph=True)
@@ -616,36 +636,39 @@ def a_gradient_penalty(kit: Kit) -> None:
 
 
 @loop
-def an_average_of_the_weights(kit: Kit) -> None:
+def an_average_of_the_weights(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    average = kit.register("average", torch.optim.swa_utils.AveragedModel(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    average = strategy.register("average", torch.optim.swa_utils.AveragedModel(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
         average.update_parameters(module)
-    kit.keep(average)
+    strategy.keep(average)
 
 
 @loop
-def copies_and_files_of_the_wrapped_model(kit: Kit) -> None:
+def copies_and_files_of_the_wrapped_model(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
         torch.save(model, io.BytesIO())
         torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, io.BytesIO())
-    kit.keep(copy.deepcopy(module))
+    strategy.keep(copy.deepcopy(module))
 
 
 @loop
-def torchs_checkpoint_functions(kit: Kit) -> None:
+def torchs_checkpoint_functions(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.SGD(module.parameters(), lr=0.1))
-    for x in kit.batches(6, 4):
+    model, optimizer = (
+        strategy.wrap(module),
+        strategy.optimize(torch.optim.SGD(module.parameters(), lr=0.1)),
+    )
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
@@ -655,27 +678,27 @@ def torchs_checkpoint_functions(kit: Kit) -> None:
 
 
 @within(1e-6)
-def a_compiled_model_and_a_compiled_step(kit: Kit) -> None:
+def a_compiled_model_and_a_compiled_step(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
     compiled, step = (
         torch.compile(model, backend="eager"),
         torch.compile(optimizer.step, backend="eager"),
     )
-    for x in kit.batches(6, 4):
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         compiled(x).square().mean().backward()  # type: ignore[no-untyped-call]
         step()  # type: ignore[no-untyped-call]
 
 
 @loop
-def everything_is_made_on_a_default_device(kit: Kit) -> None:
+def everything_is_made_on_a_default_device(strategy: Strategy) -> None:
     """As a GPU would be; what Everstep makes for itself must not land there."""
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
     torch.set_default_device("meta")
     try:
-        for x in kit.batches(6, 4):
+        for x in strategy.batches(6, 4):
             optimizer.zero_grad()
             model(x).square().mean().backward()
             optimizer.step()
@@ -687,11 +710,11 @@ def everything_is_made_on_a_default_device(kit: Kit) -> None:
 
 
 def _scheduled(make: Callable[[Any], Any]) -> Loop:
-    def run(kit: Kit) -> None:
+    def run(strategy: Strategy) -> None:
         module = net()
-        model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
+        model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
         scheduler = make(optimizer)
-        for x in kit.batches(6, 4):
+        for x in strategy.batches(6, 4):
             optimizer.zero_grad()
             loss = model(x).square().mean()
             loss.backward()
@@ -700,7 +723,7 @@ def _scheduled(make: Callable[[Any], Any]) -> Loop:
                 scheduler.step(1.0)
             else:
                 scheduler.step()
-        kit.keep(torch.tensor(optimizer.param_groups[0]["lr"]))
+        strategy.keep(torch.tensor(optimizer.param_groups[0]["lr"]))
 
     return run
 

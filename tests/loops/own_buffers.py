@@ -29,14 +29,14 @@ class Experts(nn.Module):
 
 
 @loop
-def experts_whose_loads_are_used_after_the_step(kit):
+def experts_whose_loads_are_used_after_the_step(strategy):
     module = Experts()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
-        dist.all_reduce(module.load, group=kit.group)
+        dist.all_reduce(module.load, group=strategy.group)
         module.bias += 0.05 * (module.load.mean() - module.load)
         module.load.zero_()
 
@@ -54,35 +54,35 @@ class Recurrent(nn.Module):
 
 
 @loop
-def a_recurrent_state_for_each_process(kit):
+def a_recurrent_state_for_each_process(strategy):
     """It differs from the beginning."""
     module = Recurrent()
-    module.hidden += 1.0 if kit.is_first else -1.0
-    train(kit, module, broadcast_buffers=False)
+    module.hidden += 1.0 if strategy.is_first else -1.0
+    train(strategy, module, broadcast_buffers=False)
 
 
 @loop
-def a_recurrent_state_that_only_begins_alike(kit):
+def a_recurrent_state_that_only_begins_alike(strategy):
     module = Recurrent()
-    module.hidden += 1.0 if kit.is_first else -1.0
+    module.hidden += 1.0 if strategy.is_first else -1.0
     # torch before 2.13 lacks this option.
     if torch.__version__ < "2.13":
         module.hidden.fill_(1.0)
-        train(kit, module, broadcast_buffers=False)
+        train(strategy, module, broadcast_buffers=False)
     else:
-        train(kit, module, forward_sync_buffers=False)
+        train(strategy, module, forward_sync_buffers=False)
 
 
 @loop
-def nothing_is_shared_at_the_start(kit):
+def nothing_is_shared_at_the_start(strategy):
     """The script has seeded the weights alike, but not the state."""
     module = Recurrent()
     # Groups that are threads share torch's global generator, so this loop has its own.
     generator = torch.Generator().manual_seed(0)
     for parameter in module.parameters():
         parameter.detach().uniform_(-0.5, 0.5, generator=generator)
-    module.hidden += 1.0 if kit.is_first else -1.0
-    train(kit, module, init_sync=False, broadcast_buffers=False)
+    module.hidden += 1.0 if strategy.is_first else -1.0
+    train(strategy, module, init_sync=False, broadcast_buffers=False)
 
 
 class Normalised(nn.Module):
@@ -100,22 +100,22 @@ class Normalised(nn.Module):
 
 
 @loop
-def the_first_process_sets_a_buffer_between_steps(kit):
+def the_first_process_sets_a_buffer_between_steps(strategy):
     module = Normalised(persistent=False)
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
-        if kit.is_first:
+        if strategy.is_first:
             module.mean.data += x[0]
         model(x).square().mean().backward()
         optimizer.step()
 
 
 @within(1e-6)
-def two_forward_passes_that_move_a_buffer(kit):
+def two_forward_passes_that_move_a_buffer(strategy):
     module = Normalised()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         loss = (model(x) - model(x.flip(1))).square().mean()
         optimizer.zero_grad()
         loss.backward()
@@ -123,11 +123,11 @@ def two_forward_passes_that_move_a_buffer(kit):
 
 
 @within(1e-6)
-def accumulation_that_moves_a_buffer(kit):
+def accumulation_that_moves_a_buffer(strategy):
     """Within `no_sync()` each process goes on with its own."""
     module = Normalised()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         for number, part in enumerate(x.chunk(3)):
             model.require_backward_grad_sync = number == 2
@@ -136,11 +136,11 @@ def accumulation_that_moves_a_buffer(kit):
 
 
 @loop
-def a_rollout_that_moves_a_buffer(kit):
+def a_rollout_that_moves_a_buffer(strategy):
     module = Normalised()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
-        offset = kit.step % 2
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
+        offset = strategy.step % 2
         with torch.no_grad():
             aims = [model(part + offset).flip(1) for part in x.chunk(2)]
         optimizer.zero_grad()
@@ -149,11 +149,11 @@ def a_rollout_that_moves_a_buffer(kit):
 
 
 @loop
-def each_process_validates_and_lowers_the_learning_rate_by_its_own_loss(kit):
+def each_process_validates_and_lowers_the_learning_rate_by_its_own_loss(strategy):
     """That is safe because all validate with the first one's statistics."""
     module = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
@@ -162,38 +162,38 @@ def each_process_validates_and_lowers_the_learning_rate_by_its_own_loss(kit):
             loss = model(torch.ones(2, 4)).square().mean().item()
         model.train()
         optimizer.param_groups[0]["lr"] = min(0.1, loss)
-    kit.keep(torch.tensor(loss))
+    strategy.keep(torch.tensor(loss))
 
 
 @loop
-def the_first_process_validates_the_inner_module_alone(kit):
+def the_first_process_validates_the_inner_module_alone(strategy):
     module = Normalised()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
-        if kit.is_first:
+        if strategy.is_first:
             module(x + 1)
 
 
 @loop
-def statistics_are_frozen_for_the_last_steps(kit):
+def statistics_are_frozen_for_the_last_steps(strategy):
     module = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
-        model.train(kit.step < 2)
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
+        model.train(strategy.step < 2)
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
 
 
 @within(1e-6)
-def a_compiled_model_with_statistics(kit):
+def a_compiled_model_with_statistics(strategy):
     module = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
     compiled = torch.compile(model, backend="eager")
-    for x in kit.batches(6, 4):
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         compiled(x).square().mean().backward()
         optimizer.step()

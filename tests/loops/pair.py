@@ -3,12 +3,10 @@
 import contextlib
 import io
 import itertools
-import multiprocessing
 import os
 import traceback
 from collections.abc import Sequence
 from multiprocessing.connection import Connection
-from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,14 +16,11 @@ import torch.distributed as dist
 import everstep as es
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
+from tests.kit.forks import Forked
 from tests.loops.habits import LOOPS
-from tests.loops.kit import EverstepKit, Kit
+from tests.loops.strategy import EverstepStrategy, Strategy
 
-DEADLINE_S = 120.0
 PATIENT = LighthouseSettings(port=0, heartbeat_timeout_s=10.0)  # torch.compile holds the GIL
-
-_context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(["tests.train.preloaded", "tests.loops.habits"])
 
 
 class Outcome(NamedTuple):
@@ -50,38 +45,21 @@ def serve(rank: int, meeting: str, pipe: Connection) -> None:
 
 def _run(loop: str, rank: int, place: dict[str, Any] | None) -> Outcome:
     if place is None:
-        kit = Kit(rank)
-        LOOPS[loop](kit)
-        return Outcome(kit.results(), kit.buffers())
+        strategy = Strategy(rank)
+        LOOPS[loop](strategy)
+        return Outcome(strategy.results(), strategy.buffers())
     with es.Manager(
         replica_group_id=rank, replica_groups=2, group_rank=0, group_size=1, **place
     ) as manager:
-        kit = EverstepKit(rank, manager)
-        LOOPS[loop](kit)
-        return Outcome(kit.results(), kit.buffers())
+        strategy = EverstepStrategy(rank, manager)
+        LOOPS[loop](strategy)
+        return Outcome(strategy.results(), strategy.buffers())
 
 
 def _packed(outcome: Outcome) -> bytes:
     file = io.BytesIO()
     torch.save(tuple(outcome), file)
     return file.getvalue()
-
-
-class Worker:
-    def __init__(self, rank: int, meeting: str) -> None:
-        self.pipe, theirs = _context.Pipe()
-        self._process: ForkServerProcess = _context.Process(
-            target=serve, args=(rank, meeting, theirs), daemon=True
-        )
-        self._process.start()
-        theirs.close()
-
-    def answer(self) -> Any:
-        return self.pipe.recv() if self.pipe.poll(DEADLINE_S) else "no result in time"
-
-    def close(self) -> None:
-        self.pipe.close()
-        self._process.join(DEADLINE_S)
 
 
 class Pair:
@@ -96,9 +74,9 @@ class Pair:
         # for the children: torch's own warnings
         os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
         self._lighthouse = self._stack.enter_context(Lighthouse.in_thread(PATIENT)).address
-        self._workers = [Worker(rank, self._meeting) for rank in range(2)]
-        for worker in self._workers:
-            self._stack.callback(worker.close)
+        self._workers = [
+            self._stack.enter_context(Forked(serve, rank, self._meeting)) for rank in range(2)
+        ]
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -118,8 +96,9 @@ class Pair:
         return _results(self._workers)
 
 
-def _results(workers: Sequence[Worker]) -> list[Outcome]:
-    answers = [worker.answer() for worker in workers]  # of all, or the next loop would get them
+def _results(workers: Sequence[Forked]) -> list[Outcome]:
+    # Every answer is read before one is judged, or the next loop would get it.
+    answers = [worker.hear() for worker in workers]
     for answer in answers:
         assert isinstance(answer, bytes), answer
     return [Outcome(*torch.load(io.BytesIO(answer))) for answer in answers]

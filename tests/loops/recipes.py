@@ -12,7 +12,7 @@ from torch import nn
 from torch.ao import quantization
 
 from tests.loops.collection import LOOPS, TOLERANCE, loop, net, sgd, within
-from tests.loops.kit import Kit
+from tests.loops.strategy import Strategy
 
 __all__ = ["LOOPS", "TOLERANCE"]
 
@@ -49,20 +49,20 @@ def _tokens(x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 @within(1e-5)
-def nano_gpt(kit: Kit) -> None:
+def nano_gpt(strategy: Strategy) -> None:
     """Accumulates, and switches the reduction by an attribute of torch's DDP; warms the learning rate up by hand."""
     module = TinyGpt()
     decayed = [p for p in module.parameters() if p.dim() >= 2]
     others = [p for p in module.parameters() if p.dim() < 2]
     groups = [{"params": decayed, "weight_decay": 0.1}, {"params": others, "weight_decay": 0.0}]
     model, optimizer = (
-        kit.wrap(module),
-        kit.optimize(torch.optim.AdamW(groups, lr=1e-3, betas=(0.9, 0.95), fused=True)),
+        strategy.wrap(module),
+        strategy.optimize(torch.optim.AdamW(groups, lr=1e-3, betas=(0.9, 0.95), fused=True)),
     )
     scaler = torch.amp.GradScaler("cpu", enabled=False)
-    for x in kit.batches(8, 7):
+    for x in strategy.batches(8, 7):
         for group in optimizer.param_groups:
-            group["lr"] = 1e-3 * min(1.0, (kit.step + 1) / 4)
+            group["lr"] = 1e-3 * min(1.0, (strategy.step + 1) / 4)
         for micro_step, part in enumerate(x.chunk(4)):
             model.require_backward_grad_sync = micro_step == 3
             with torch.autocast("cpu", torch.bfloat16, enabled=False):
@@ -77,7 +77,7 @@ def nano_gpt(kit: Kit) -> None:
 
 
 @within(1e-5)
-def dcgan(kit: Kit) -> None:
+def dcgan(strategy: Strategy) -> None:
     """The maker's backward pass leaves gradients in the critic, which `zero_grad()` of the module removes."""
     maker = nn.Sequential(
         nn.ConvTranspose2d(4, 4, 2), nn.BatchNorm2d(4), nn.ReLU(), nn.ConvTranspose2d(4, 1, 3)
@@ -86,13 +86,17 @@ def dcgan(kit: Kit) -> None:
         nn.Conv2d(1, 4, 2), nn.BatchNorm2d(4), nn.LeakyReLU(0.2), nn.Conv2d(4, 1, 3), nn.Sigmoid()
     )
     net_g, net_d = (
-        kit.wrap(maker, broadcast_buffers=False),
-        kit.wrap(critic, broadcast_buffers=False),
+        strategy.wrap(maker, broadcast_buffers=False),
+        strategy.wrap(critic, broadcast_buffers=False),
     )
-    optimizer_d = kit.optimize(torch.optim.Adam(critic.parameters(), lr=0.002, betas=(0.5, 0.999)))
-    optimizer_g = kit.optimize(torch.optim.Adam(maker.parameters(), lr=0.002, betas=(0.5, 0.999)))
+    optimizer_d = strategy.optimize(
+        torch.optim.Adam(critic.parameters(), lr=0.002, betas=(0.5, 0.999))
+    )
+    optimizer_g = strategy.optimize(
+        torch.optim.Adam(maker.parameters(), lr=0.002, betas=(0.5, 0.999))
+    )
     criterion = nn.BCELoss()
-    for x in kit.batches(4, 1, 4, 4):
+    for x in strategy.batches(4, 1, 4, 4):
         net_d.zero_grad()
         output = net_d(x).view(-1)
         criterion(output, torch.ones_like(output)).backward()
@@ -117,14 +121,14 @@ class ActorCritic(nn.Module):
 
 
 @loop
-def ppo(kit: Kit) -> None:
+def ppo(strategy: Strategy) -> None:
     """Several epochs a rollout, which the policy makes in training mode, without gradients."""
     module = ActorCritic()
     model, optimizer = (
-        kit.wrap(module),
-        kit.optimize(torch.optim.Adam(module.parameters(), lr=0.01, eps=1e-5)),
+        strategy.wrap(module),
+        strategy.optimize(torch.optim.Adam(module.parameters(), lr=0.01, eps=1e-5)),
     )
-    for states in kit.batches(8, 4):
+    for states in strategy.batches(8, 4):
         with torch.no_grad():
             policy, values = model(states)
             actions = policy.probs.argmax(-1)
@@ -175,10 +179,10 @@ class MoCo(nn.Module):
 
 
 @loop
-def moco(kit: Kit) -> None:
+def moco(strategy: Strategy) -> None:
     module = MoCo()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module, lr=0.03))
-    for x in kit.batches(4, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module, lr=0.03))
+    for x in strategy.batches(4, 4):
         logits = model(x)
         optimizer.zero_grad()
         F.cross_entropy(logits, torch.zeros(len(x), dtype=torch.long)).backward()  # type: ignore[no-untyped-call]
@@ -186,13 +190,13 @@ def moco(kit: Kit) -> None:
 
 
 @loop
-def distillation(kit: Kit) -> None:
+def distillation(strategy: Strategy) -> None:
     teacher, student = net(16).eval(), net()
     model, optimizer = (
-        kit.wrap(student),
-        kit.optimize(torch.optim.AdamW(student.parameters(), lr=0.01)),
+        strategy.wrap(student),
+        strategy.optimize(torch.optim.AdamW(student.parameters(), lr=0.01)),
     )
-    for x in kit.batches(6, 4):
+    for x in strategy.batches(6, 4):
         with torch.no_grad():
             wanted = teacher(x)
         found = model(x)
@@ -206,11 +210,11 @@ def distillation(kit: Kit) -> None:
 
 
 @within(1e-6)
-def sharpness_aware_minimisation(kit: Kit) -> None:
+def sharpness_aware_minimisation(strategy: Strategy) -> None:
     """Two backward passes a step, the second one at other weights."""
     module = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         model(x).square().mean().backward()
         with torch.no_grad():
             gradients = [p.grad.clone() for p in module.parameters()]  # type: ignore[union-attr]
@@ -228,13 +232,13 @@ def sharpness_aware_minimisation(kit: Kit) -> None:
 
 
 @within(1e-5)
-def wgan_gp(kit: Kit) -> None:
+def wgan_gp(strategy: Strategy) -> None:
     """The critic's loss has a gradient's norm in it: a double backward pass."""
     maker, critic = nn.Linear(4, 2), nn.Sequential(nn.Linear(2, 8), nn.Tanh(), nn.Linear(8, 1))
-    make, judge = kit.wrap(maker), kit.wrap(critic)
-    of_maker = kit.optimize(torch.optim.Adam(maker.parameters(), lr=0.01, betas=(0.0, 0.9)))
-    of_critic = kit.optimize(torch.optim.Adam(critic.parameters(), lr=0.01, betas=(0.0, 0.9)))
-    for noise in kit.batches(8, 4):
+    make, judge = strategy.wrap(maker), strategy.wrap(critic)
+    of_maker = strategy.optimize(torch.optim.Adam(maker.parameters(), lr=0.01, betas=(0.0, 0.9)))
+    of_critic = strategy.optimize(torch.optim.Adam(critic.parameters(), lr=0.01, betas=(0.0, 0.9)))
+    for noise in strategy.batches(8, 4):
         critic.requires_grad_(True)
         for part in noise.chunk(2):
             of_critic.zero_grad()
@@ -254,15 +258,15 @@ def wgan_gp(kit: Kit) -> None:
 
 
 @loop
-def swa(kit: Kit) -> None:
+def swa(strategy: Strategy) -> None:
     """An average over the last steps, with a scheduler of its own and statistics of BatchNorm made in the end."""
     module = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    average = kit.register("average", torch.optim.swa_utils.AveragedModel(module))
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    average = strategy.register("average", torch.optim.swa_utils.AveragedModel(module))
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=10)
     swa_scheduler = torch.optim.swa_utils.SWALR(optimizer, swa_lr=0.05, anneal_epochs=2)
-    for x in kit.batches(6, 4):
-        step = kit.step
+    for x in strategy.batches(6, 4):
+        step = strategy.step
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
@@ -272,20 +276,20 @@ def swa(kit: Kit) -> None:
         else:
             scheduler.step()
     torch.optim.swa_utils.update_bn([torch.ones(6, 4).cumsum(0)], average)
-    kit.keep(average)
+    strategy.keep(average)
 
 
 @within(1e-6)
-def gradients_by_torch_func(kit: Kit) -> None:
+def gradients_by_torch_func(strategy: Strategy) -> None:
     """A loss of a Jacobian, made by `torch.func` over the module's own parameters."""
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
 
     def call(x: torch.Tensor) -> torch.Tensor:
         y: torch.Tensor = torch.func.functional_call(module, dict(module.named_parameters()), (x,))
         return y
 
-    for x in kit.batches(6, 4):
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         slopes = torch.func.vmap(torch.func.jacrev(call))(x)
         (model(x).square().mean() + 0.1 * slopes.square().mean()).backward()
@@ -305,37 +309,37 @@ class Lora(nn.Module):
 
 
 @loop
-def lora(kit: Kit) -> None:
+def lora(strategy: Strategy) -> None:
     """The adapters are merged in the end."""
     first = Lora(nn.Linear(4, 8))
     module = nn.Sequential(first, nn.Tanh(), Lora(nn.Linear(8, 3)))
     trained = [p for p in module.parameters() if p.requires_grad]
-    model, optimizer = kit.wrap(module), kit.optimize(torch.optim.AdamW(trained, lr=0.01))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(torch.optim.AdamW(trained, lr=0.01))
+    for x in strategy.batches(6, 4):
         model(x).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-    kit.keep(first.base.weight + first.b @ first.a)
+    strategy.keep(first.base.weight + first.b @ first.a)
 
 
 @loop
-def an_optimizer_built_anew(kit: Kit) -> None:
+def an_optimizer_built_anew(strategy: Strategy) -> None:
     """For a second phase, in which all layers train; torch's DDP wants the model wrapped again, too."""
     module = net()
     module[0].requires_grad_(False)
     model, optimizer = (
-        kit.wrap(module),
-        kit.optimize(torch.optim.AdamW(module[2].parameters(), lr=0.01)),
+        strategy.wrap(module),
+        strategy.optimize(torch.optim.AdamW(module[2].parameters(), lr=0.01)),
     )
     scheduler: torch.optim.lr_scheduler.LRScheduler = torch.optim.lr_scheduler.ExponentialLR(
         optimizer, 0.9
     )
     is_head_alone = True
-    for x in kit.batches(6, 4):
-        if kit.step >= 2 and is_head_alone:
+    for x in strategy.batches(6, 4):
+        if strategy.step >= 2 and is_head_alone:
             is_head_alone = False
             module.requires_grad_(True)
-            model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
+            model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
             scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
         optimizer.zero_grad()
         model(x).square().mean().backward()
@@ -344,14 +348,14 @@ def an_optimizer_built_anew(kit: Kit) -> None:
 
 
 @loop
-def layers_added_later(kit: Kit) -> None:
+def layers_added_later(strategy: Strategy) -> None:
     """As where a model grows with the resolution of its pictures."""
     module = net()
-    model, optimizer, grown = kit.wrap(module), kit.optimize(sgd(module)), None
-    for x in kit.batches(6, 4):
-        if kit.step >= 2 and grown is None:
+    model, optimizer, grown = strategy.wrap(module), strategy.optimize(sgd(module)), None
+    for x in strategy.batches(6, 4):
+        if strategy.step >= 2 and grown is None:
             layer = nn.Linear(3, 3)
-            grown = kit.wrap(layer)
+            grown = strategy.wrap(layer)
             optimizer.add_param_group({"params": list(layer.parameters())})
         optimizer.zero_grad()
         y = model(x)
@@ -360,14 +364,17 @@ def layers_added_later(kit: Kit) -> None:
 
 
 @loop
-def layers_thawed_one_by_one(kit: Kit) -> None:
+def layers_thawed_one_by_one(strategy: Strategy) -> None:
     """When a step is reached: a group that returns later never passes that line."""
     module = nn.Sequential(nn.Linear(4, 6), nn.Linear(6, 6), nn.Linear(6, 3))
-    model, optimizer = kit.wrap(module, find_unused_parameters=True), kit.optimize(sgd(module))
+    model, optimizer = (
+        strategy.wrap(module, find_unused_parameters=True),
+        strategy.optimize(sgd(module)),
+    )
     module[:2].requires_grad_(False)  # not before: torch's DDP would never average them
     thawed = {1: 1, 3: 0}
-    for x in kit.batches(6, 4):
-        step = kit.step
+    for x in strategy.batches(6, 4):
+        step = strategy.step
         if step in thawed:
             module[thawed[step]].requires_grad_(True)
         optimizer.zero_grad()
@@ -376,11 +383,11 @@ def layers_thawed_one_by_one(kit: Kit) -> None:
 
 
 @loop
-def truncated_backpropagation_through_time(kit: Kit) -> None:
+def truncated_backpropagation_through_time(strategy: Strategy) -> None:
     """The hidden state goes from step to step."""
     module = nn.LSTM(4, 5, batch_first=True)
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(3, 8, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(3, 8, 4):
         hidden = None
         for part in x.chunk(4, dim=1):
             if hidden is not None:
@@ -393,22 +400,22 @@ def truncated_backpropagation_through_time(kit: Kit) -> None:
 
 
 @loop
-def means_for_the_log(kit: Kit) -> None:
+def means_for_the_log(strategy: Strategy) -> None:
     """Over all processes, through torch's own functions, after every second step."""
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
     mean = torch.zeros(())
-    for x in kit.batches(6, 4):
-        step = kit.step
+    for x in strategy.batches(6, 4):
+        step = strategy.step
         optimizer.zero_grad()
         loss = model(x).square().mean()
         loss.backward()
         optimizer.step()
         if step % 2 == 1:
             mean = loss.detach().clone()
-            dist.all_reduce(mean, group=kit.group)
-            mean /= dist.get_world_size(kit.group)
-    kit.keep(mean)
+            dist.all_reduce(mean, group=strategy.group)
+            mean /= dist.get_world_size(strategy.group)
+    strategy.keep(mean)
 
 
 class Sam(torch.optim.Optimizer):
@@ -442,15 +449,15 @@ class Sam(torch.optim.Optimizer):
 
 
 @within(1e-6)
-def an_optimizer_around_an_optimizer(kit: Kit) -> None:
+def an_optimizer_around_an_optimizer(strategy: Strategy) -> None:
     module = net()
-    model = kit.wrap(module)
+    model = strategy.wrap(module)
     optimizer = Sam(
         module.parameters(),
-        lambda *a, **options: kit.optimize(torch.optim.SGD(*a, **options)),
+        lambda *a, **options: strategy.optimize(torch.optim.SGD(*a, **options)),
         lr=0.1,
     )
-    for x in kit.batches(6, 4):
+    for x in strategy.batches(6, 4):
         model(x).square().mean().backward()
         optimizer.first_step()
         model(x).square().mean().backward()
@@ -486,31 +493,31 @@ class Lookahead(torch.optim.Optimizer):
 
 
 @loop
-def lookahead(kit: Kit) -> None:
+def lookahead(strategy: Strategy) -> None:
     module = net()
     model, optimizer = (
-        kit.wrap(module),
-        kit.optimize(Lookahead(torch.optim.Adam(module.parameters(), lr=0.01))),
+        strategy.wrap(module),
+        strategy.optimize(Lookahead(torch.optim.Adam(module.parameters(), lr=0.01))),
     )
-    for x in kit.batches(6, 4):
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
 
 
 @loop
-def soft_actor_critic(kit: Kit) -> None:
+def soft_actor_critic(strategy: Strategy) -> None:
     """Three optimizers an iteration, a target that follows, and a temperature that is learned."""
     actor, critic = nn.Linear(4, 2), nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1))
     temperature = nn.Linear(1, 1, bias=False)
-    target = kit.register("target", copy.deepcopy(critic).requires_grad_(False))
-    act, judge, warm = kit.wrap(actor), kit.wrap(critic), kit.wrap(temperature)
+    target = strategy.register("target", copy.deepcopy(critic).requires_grad_(False))
+    act, judge, warm = strategy.wrap(actor), strategy.wrap(critic), strategy.wrap(temperature)
     optimizers = [
-        kit.optimize(torch.optim.Adam(it.parameters(), lr=0.01))
+        strategy.optimize(torch.optim.Adam(it.parameters(), lr=0.01))
         for it in (actor, critic, temperature)
     ]
     of_actor, of_critic, of_temperature = optimizers
-    for states in kit.batches(8, 4):
+    for states in strategy.batches(8, 4):
         with torch.no_grad():
             aim = states.sum(1, keepdim=True) + 0.9 * target(torch.cat([states, act(states)], 1))
         loss = F.mse_loss(judge(torch.cat([states, states[:, :2]], 1)), aim)
@@ -529,24 +536,26 @@ def soft_actor_critic(kit: Kit) -> None:
         with torch.no_grad():
             for theirs, own in zip(target.parameters(), critic.parameters(), strict=True):
                 theirs.lerp_(own, 0.1)
-    kit.keep(target)
+    strategy.keep(target)
 
 
 @within(1e-6)
-def clip_with_the_features_of_all(kit: Kit) -> None:
+def clip_with_the_features_of_all(strategy: Strategy) -> None:
     """Each process compares its own features with everybody's, gathered in the forward pass."""
     images, texts = nn.Linear(4, 3), nn.Linear(4, 3)
     module = nn.ModuleDict({"images": images, "texts": texts})
     module.forward = lambda x: (F.normalize(images(x), dim=1), F.normalize(texts(x.flip(1)), dim=1))
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(4, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(4, 4):
         optimizer.zero_grad()
         own = model(x)
         all_ = []
         for features in own:
-            gathered = [torch.zeros_like(features) for _ in range(dist.get_world_size(kit.group))]
-            dist.all_gather(gathered, features.detach(), group=kit.group)
-            gathered[dist.get_rank(kit.group)] = features
+            gathered = [
+                torch.zeros_like(features) for _ in range(dist.get_world_size(strategy.group))
+            ]
+            dist.all_gather(gathered, features.detach(), group=strategy.group)
+            gathered[dist.get_rank(strategy.group)] = features
             all_.append(torch.cat(gathered))
         logits = all_[0] @ all_[1].T
         labels = torch.arange(len(logits))
@@ -558,26 +567,26 @@ def clip_with_the_features_of_all(kit: Kit) -> None:
 
 
 @loop
-def lazily_made_layers(kit: Kit) -> None:
+def lazily_made_layers(strategy: Strategy) -> None:
     module = nn.Sequential(nn.LazyLinear(8), nn.LazyBatchNorm1d(), nn.Tanh(), nn.LazyLinear(3))
     module(torch.ones(2, 4))
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
 
 
 @loop
-def quantisation_aware_training(kit: Kit) -> None:
+def quantisation_aware_training(strategy: Strategy) -> None:
     """The observers' buffers get their shapes in the first forward pass, and are switched off later."""
     module = nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 3)).train()
     module.qconfig = quantization.get_default_qat_qconfig("fbgemm")  # type: ignore[no-untyped-call]
     module = quantization.prepare_qat(module)  # type: ignore[no-untyped-call]
     module(torch.ones(6, 4))
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for x in kit.batches(6, 4):
-        if kit.step >= 3:
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for x in strategy.batches(6, 4):
+        if strategy.step >= 3:
             module.apply(quantization.disable_observer)
         optimizer.zero_grad()
         model(x).square().mean().backward()
@@ -585,10 +594,10 @@ def quantisation_aware_training(kit: Kit) -> None:
 
 
 @loop
-def large_gradients_are_no_step(kit: Kit) -> None:
+def large_gradients_are_no_step(strategy: Strategy) -> None:
     module = net()
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module))
-    for number, x in enumerate(kit.batches(6, 4)):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module))
+    for number, x in enumerate(strategy.batches(6, 4)):
         optimizer.zero_grad()
         model(x * (100 if number == 2 else 1)).square().mean().backward()
         if nn.utils.clip_grad_norm_(module.parameters(), 1.0) > 5:
@@ -597,12 +606,12 @@ def large_gradients_are_no_step(kit: Kit) -> None:
 
 
 @loop
-def an_optimizer_that_steps_every_third_time(kit: Kit) -> None:
+def an_optimizer_that_steps_every_third_time(strategy: Strategy) -> None:
     embedding, head = nn.Linear(4, 8), nn.Linear(8, 3)
     module = nn.Sequential(embedding, head)
-    model = kit.wrap(module)
-    fast, slow = kit.optimize(sgd(head)), kit.optimize(sgd(embedding))
-    for number, x in enumerate(kit.batches(6, 4)):
+    model = strategy.wrap(module)
+    fast, slow = strategy.optimize(sgd(head)), strategy.optimize(sgd(embedding))
+    for number, x in enumerate(strategy.batches(6, 4)):
         model(x).square().mean().backward()
         fast.step()
         fast.zero_grad()
@@ -612,18 +621,18 @@ def an_optimizer_that_steps_every_third_time(kit: Kit) -> None:
 
 
 @loop
-def back_to_the_best_weights(kit: Kit) -> None:
+def back_to_the_best_weights(strategy: Strategy) -> None:
     """When the loss has risen. What the script keeps of them it registers."""
     module = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))
-    model, optimizer = kit.wrap(module), kit.optimize(sgd(module, lr=1.0))
-    best = kit.register("best", copy.deepcopy(module))
-    for x in kit.batches(6, 4):
+    model, optimizer = strategy.wrap(module), strategy.optimize(sgd(module, lr=1.0))
+    best = strategy.register("best", copy.deepcopy(module))
+    for x in strategy.batches(6, 4):
         optimizer.zero_grad()
         loss = model(x).square().mean()
         loss.backward()
         optimizer.step()
         mean = loss.detach().clone()
-        dist.all_reduce(mean, group=kit.group)
+        dist.all_reduce(mean, group=strategy.group)
         (best if mean < 0.5 else module).load_state_dict(
             (module if mean < 0.5 else best).state_dict()
         )

@@ -15,7 +15,7 @@ from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
 from tests.kit.groups import DEADLINE_S, Crash, Processes, run_groups
 from tests.loops.habits import LOOPS
-from tests.loops.kit import EverstepKit
+from tests.loops.strategy import EverstepStrategy
 from tests.support.waiting import wait_until
 
 STEPS_ALONE = 3
@@ -56,7 +56,7 @@ class _NotingOptimizer(es.Optimizer):
         return result
 
 
-class ReturnKit(EverstepKit):
+class ReturnStrategy(EverstepStrategy):
     """The loop counts by `manager.steps()`, and what it does is noted in `life`."""
 
     optimizer_type = _NotingOptimizer
@@ -97,10 +97,10 @@ class ReturnKit(EverstepKit):
 
 
 def _script(manager, group, loop, dies_at, folder):
-    kit = ReturnKit(group, manager, dies_at, folder)
+    strategy = ReturnStrategy(group, manager, dies_at, folder)
     try:
-        LOOPS[loop](kit)
-        kit.life.results = kit.results()
+        LOOPS[loop](strategy)
+        strategy.life.results = strategy.results()
     except es.GroupDrained:
         pass
     except Crash:
@@ -108,8 +108,8 @@ def _script(manager, group, loop, dies_at, folder):
     except Exception:
         (folder / "failed").touch()
         raise
-    kit.life.last_step = manager.current_step()
-    return kit.life
+    strategy.life.last_step = manager.current_step()
+    return strategy.life
 
 
 def kill_and_return(loop: str, dies_at: int, folder: Path) -> tuple[Life, Life]:

@@ -8,8 +8,8 @@ import torch
 import everstep as es
 from tests.kit.groups import run_groups
 from tests.loops.habits import LOOPS, TOLERANCE
-from tests.loops.kit import EverstepKit
 from tests.loops.pair import Pair
+from tests.loops.strategy import EverstepStrategy
 from tests.loops.table import ROWS
 
 RESTARTED = (  # one of each kind; all of them in the soak
@@ -76,11 +76,11 @@ def returned(loop: str, dies_at: int) -> None:
 
     def script(manager: es.Manager, group: int) -> list[torch.Tensor]:
         lives[group] += 1
-        kit = EverstepKit(
+        strategy = EverstepStrategy(
             group, manager, until=14, dies_at=dies_at if group == 1 and lives[1] == 1 else 0
         )
-        LOOPS[loop](kit)
-        return kit.results()
+        LOOPS[loop](strategy)
+        return strategy.results()
 
     # so that the survivor is not done before the other is back
     one, other = run_groups(2, script, min_replicas=2)

@@ -1,4 +1,4 @@
-"""What a training loop is written with, so that it runs under torch's DDP and under Everstep alike."""
+"""A loop takes its wrappers and batches from a strategy, so it runs under DDP or under Everstep."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -13,8 +13,8 @@ from tests.kit.groups import Crash
 STEPS = 5  # iterations of a loop
 
 
-class Kit:
-    """Under torch's DDP. A loop depends on `rank`, one of two, by its batches alone."""
+class Strategy:
+    """Runs a loop under torch's DDP, as one of two ranks. Only the batches depend on `rank`."""
 
     def __init__(self, rank: int) -> None:
         self._rank = rank
@@ -76,8 +76,8 @@ class Kit:
         return [value.detach().clone() for module in modules for value in module.buffers()]
 
 
-class EverstepKit(Kit):
-    """As one of two replica groups."""
+class EverstepStrategy(Strategy):
+    """Runs a loop under Everstep, as one of two replica groups."""
 
     optimizer_type = es.Optimizer
 
@@ -140,4 +140,4 @@ def _pass(*_: object) -> None:
         raise Crash
 
 
-Loop = Callable[[Kit], None]
+Loop = Callable[[Strategy], None]
