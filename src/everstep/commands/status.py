@@ -129,7 +129,8 @@ def why_of_ended_job(summary: Summary) -> str:
     """Explain a job that has ended."""
     # The job's lighthouse is gone, so suggested commands have a placeholder for its address.
     text = explanation.of_job(summary, option_words(lighthouse="HOST:PORT"))
-    return f"No job of yours runs here. This is how one ended, {day_and_time(summary['at'])}:\n\n{text}"
+    ended_at = day_and_time(summary["at"])
+    return f"No job of yours runs here. This is how one ended, {ended_at}:\n\n{text}"
 
 
 def jobs_table(summaries: Sequence[Summary], width: int) -> str:
