@@ -124,9 +124,13 @@ def test_the_name_of_a_file_does_not_end_a_job(tmp_path: Path) -> None:
             False,
             marks=pytest.mark.skipif(sys.version_info < (3, 11), reason="needs ExceptionGroup"),
         ),
+        (
+            "class InterpolationResolutionError(Exception): pass\nraise InterpolationResolutionError",
+            True,
+        ),
         ("error = ValueError('a cycle')\nraise error from error", True),
     ],
-    ids=["own", "base", "cause", "context", "no context", "group", "cycle"],
+    ids=["own", "base", "cause", "context", "no context", "group", "hydra", "cycle"],
 )
 def test_the_base_classes_and_the_causes_of_an_exception_count(
     source: str, is_of_the_script: bool, tmp_path: Path

@@ -34,8 +34,9 @@ MISSING_MODULE_WITHIN_CHARS = 300
 # This matches the names of types that point to a peer, the lighthouse or the network. It is a
 # pattern because every library has its own, such as ReadTimeout or EndpointConnectionError.
 EXTERNAL_TYPE = re.compile(
-    r"Connect|Network|Timed?Out|Unreachable|Resol|HTTP|Peer|Lighthouse|Rendezvous"
-    r"|gaierror|BrokenPipe|URLError|SSL\w*Error|IncompleteRead"
+    r"Connect|Network|Timed?Out|Unreachable|HTTP|Peer|Lighthouse|Rendezvous"
+    r"|(Name|Host|Address|DNS|Endpoint)Resol|Resolver|gaierror"
+    r"|BrokenPipe|URLError|SSL\w*Error|IncompleteRead"
     r"|Dist\w*Error|GroupFailed|RecoveryFailed|StepInterrupted|OperationsDiffer|Node\w"
     # The lighthouse has ended a stuck process, which may only have waited for a slow server.
     r"|^Hang$",
