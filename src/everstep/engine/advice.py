@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 class SkipReason(str, enum.Enum):
     """Why the engine votes no on a step in which the script reduced, but never called `step()`.
 
-    The value is the step's `why`. A follower gets nothing else from its leader (`Outcome.why`), so
-    the value is also what tells these reasons from all others.
+    A follower receives the reason from its leader only as text (`Outcome.why`). So a step's `why`
+    is compared with these values.
     """
 
     # The script has reduced gradients.

@@ -37,8 +37,8 @@ class BackwardPass:
         return self.launched < len(self.buckets) and self.buckets[self.launched].ids <= self.arrived
 
 
-class PassEnds:
-    """Has autograd call a function when the outermost backward pass ends."""
+class PassEndWatcher:
+    """Calls a function when the outermost backward pass ends."""
 
     def __init__(self) -> None:
         # The ids of the passes that will call `_pass_ended`.

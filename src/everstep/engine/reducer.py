@@ -22,7 +22,7 @@ from everstep.collectives.torch_private.backward import backward_pass_id
 from everstep.collectives.torch_private.modules import flat_parameters
 from everstep.collectives.torch_private.tracing import is_within_transform, untraced
 from everstep.core.types import Quorum
-from everstep.engine.backward_pass import BackwardPass, PassEnds
+from everstep.engine.backward_pass import BackwardPass, PassEndWatcher
 from everstep.engine.buckets import Bucket, GradientReduction
 from everstep.engine.copied_gradients import CopiedGradients
 from everstep.engine.copies import Copies
@@ -103,7 +103,7 @@ class Reducer:
         self.is_used = False
         self.passes = 0
         self._pass: BackwardPass | None = None
-        self._pass_ends = PassEnds()
+        self._pass_ends = PassEndWatcher()
 
         # To *overlap* is to reduce buckets while the backward pass still runs. That is safe only if
         # a gradient is final when its hook runs. It is not final if torch's DDP or FSDP1 changes it

@@ -54,8 +54,9 @@ def engine_of(manager: "Manager", call: str = "") -> Engine:
 
 
 class Manager(FormerMethods):
-    """This process's part in the job. `with es.Manager() as manager:` joins the job and leaves it.
+    """This process's part in the job: `with es.Manager() as manager:`.
 
+    The group joins the job at its first step, and leaves it where the `with` block ends.
     A process has one Manager. Without a lighthouse the script trains alone, with no network.
     An argument overrides the environment variable that is named beside it.
 

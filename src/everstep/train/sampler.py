@@ -284,10 +284,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._engine.advice.validates_with_sampler()
 
     def _try_end_epoch(self) -> bool:
-        """End the loop's epoch if a step has just committed, and the job is past that epoch.
+        """Return whether the loop's epoch is over: a step has just taken the job past it.
 
-        Return whether it has ended. The only effect is that a due checkpoint is postponed until
-        after the script's end-of-epoch code, so the call may be repeated.
+        If so, a checkpoint that is due is postponed until after the script's end-of-epoch code.
         """
         if self._blocks.used:
             return False
@@ -420,11 +419,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 self._warn_if_groups_are_absent(decision.contributions)
             self._progress.commit(block_numbers, decision.contributions, share)
         elif self._progress.may_be_last_step(self._epoch_count):
-            # What may be the job's last step has aborted. The `contributors` are the members that
-            # made the last committed step. Each keeps its slot until the next commit, even if it
-            # has died (`slots_of` in sample_stream.py). Nobody would draw a dead member's blocks,
-            # and `check` would refuse every new attempt for lack of them. So free the slots. All
-            # members do that here, since they all see the abort.
+            # The job's final step must cover all remaining blocks. Usually a dead member keeps its
+            # blocks until the next commit, so that step could never commit. Forgetting who has
+            # contributed deals the blocks out again among the living. All members do so here,
+            # since they all see the abort.
             self._progress.contributors = []
         self._blocks.step_decided(self._loop_epoch, is_left_out=decision.is_left_out)
 

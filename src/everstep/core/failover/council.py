@@ -88,9 +88,10 @@ class Council:
         self.other_jobs: dict[str, tuple[str, ...]] = BoundedDict(OTHER_JOBS_MAX)
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
+        # These are the voters that this node saw before its restart. If they do not answer, they
+        # may still have a council. So a new one is founded only if the search finds more nodes
+        # without a council than there are such silent voters.
         remembered = [address for address in config.remembered if address in self._contacts]
-        # The search counts the nodes that are known to have no council. This agent may found a
-        # council only if those nodes outnumber the remembered voters that stay silent.
         self.search = Search(self._contacts, remembered)
         self._enter("", config.me, now)
 
@@ -220,10 +221,8 @@ class Council:
     def _on_view(self, letter: Letter, view: View, now: float) -> list[Post]:
         sender = letter.sender
         if sender.id == self.me.id:
-            # This agent has polled itself, under another of its addresses. The search already
-            # counts this node as one without a council, and `note_empty` would count it twice.
-            # So the address is noted as silent, which marks it as tried and adds no such node.
-            self.search.note_silent(view.asked_at)
+            # This agent has polled itself, under another of its addresses.
+            self.search.note_own_address(view.asked_at)
             return []
         if view.is_answer:
             self._track_other_jobs(view)
@@ -443,6 +442,6 @@ def _phase_of(entry: Entry) -> JobPhase:
         return JobPhase.TRAINS if entry.is_record_lost else JobPhase.NEW
     if record.ended:
         return JobPhase.ENDED
-    # The job trains if some group may hold state. `forgotten` lists the groups outside the record's
-    # quorum that may hold state. Even an empty tuple counts: it stands for groups of unknown names.
-    return JobPhase.TRAINS if record.history or record.forgotten is not None else JobPhase.NEW
+    # `forgotten` is None only if no group outside the record's quorum may hold state.
+    may_others_hold_state = record.forgotten is not None
+    return JobPhase.TRAINS if record.history or may_others_hold_state else JobPhase.NEW

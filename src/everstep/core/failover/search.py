@@ -29,6 +29,10 @@ class Search:
         # An earlier answer from this address no longer counts.
         self._without_council.discard(address)
 
+    def note_own_address(self, address: str) -> None:
+        """Note that this address leads to this agent, which must not count as a further node."""
+        self.note_silent(address)
+
     @property
     def silent_voters(self) -> list[str]:
         """The addresses of remembered voters that may still have a council."""

@@ -50,7 +50,7 @@ class Peak:
 
     def __init__(self, length_s: float = 0.0) -> None:
         self._length_s = length_s
-        # When the interval began to fade. A given `length_s` does so from the first `note` on.
+        # When the interval began to fade. This is None, and nothing fades, until the first `note`.
         self._since: float | None = None
 
     def seconds_at(self, now: float) -> float:

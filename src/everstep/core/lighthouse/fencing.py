@@ -21,18 +21,19 @@ NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
 
 
 def fence_left_out(state: JobState, book: WorkerBook, incidents: Incidents) -> list[Effect]:
-    """Have agents kill the members that the last Grant left out, unless they have restarted."""
+    """Have agents kill the members that the last Grant left out."""
     out: list[Effect] = []
     for member, cause in state.left_out.items():
-        # The group may restart only after the job has finished. Remember its name, so that it can
-        # be refused then (late_restarts.py).
+        # The job might finish before this group has restarted. Its name is kept, so that such a
+        # late restart can be refused (late_restarts.py).
         book.late_restarts.left_out.add(member.replica_id)
         if cause in NOT_FENCED:
             continue
         workers = _workers_to_kill(state, book, member)
         has_group_restarted = cause is Cause.SUPERSEDED
         if not has_group_restarted:
-            # This call also reports the member's node as lost if the node's agent is missing.
+            # Tell people how the job has gone on while the group is away. If the agent of its node
+            # is missing too, this reports the node as lost.
             incidents.note_how_others_went_on(member)
         # The book keeps the order to kill, in case an agent is not connected now.
         living_workers = book.condemn(workers, state.history)

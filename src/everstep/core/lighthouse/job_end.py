@@ -1,8 +1,7 @@
 """Ends a job once its members have left on purpose (rule G9 of docs/protocol.md).
 
-lighthouse.py asks here at each tick, and so after every message except most heartbeats. A member
-that has said Goodbye is in JobState's `departed`, with whether it held the state then. One that was
-asked to leave is in `leaving`.
+lighthouse.py calls `end_if_all_left` at each tick. A member that has said Goodbye is in JobState's
+`departed`, with whether it held the state then. One that was asked to leave is in `leaving`.
 
 The job is *finished* if one of its last members has reached the end of the training, and otherwise
 it is only stopped. The groups that still wait to join are told which of the two it is. How a

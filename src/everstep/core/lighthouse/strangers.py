@@ -21,9 +21,8 @@ state of the lighthouse's current quorum:
   current one in its record (strangers_quorum.py).
 
 States are compared by their *branch*, the sequence of quorums that led to them (core/branches.py).
-`a.continues(b)` means that state a is b, or descends from it. JobState's `served` is the branch
-that ends with the current quorum. Its `issued` goes on to the newest quorum that the record has
-issued, which may be a proposal.
+`a.continues(b)` means that a is b, or b with later quorums added. JobState has two branches. If the
+current quorum is 5 and quorum 6 is proposed, `state.served` ends at 5, and `state.issued` at 6.
 
 A group is *missed* if the job waits for it, because it may hold state (JobState's `missed`).
 """
@@ -173,9 +172,11 @@ class Strangers:
         Such a state may be newer than all that the record knows, so only the operator can make it
         obsolete.
         """
-        # `is_state_given_up` alone is not enough: it may have been read from an old journal.
+        # Until the new history begins, the operator's order covers every group. It must have been
+        # given to this lighthouse process: an order from an old journal may predate this state.
         if self._state.is_state_given_up and self._was_told_to_give_up:
             return True
+        # After that, it covers only the groups that were absent when it was given.
         unseen = self._given_up_unseen
         return unseen is not None and unseen.has(group)
 
@@ -188,8 +189,8 @@ class Strangers:
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
         elif branch.history == state.history:
-            # A state of the running history is never older than the checkpoint that it began from.
-            start_step = _NO_CHECKPOINT
+            # This process has trained on from the job's checkpoint, so that cannot have its steps.
+            return False
         else:
             start_step = state.start_step
         # If the steps are equal, the process may have made another one since its report. That is
@@ -224,7 +225,8 @@ class Strangers:
         came_at = before.came_at if before else now
         state.strangers[name] = Stranger(hello, branch, heard_at=now, came_at=came_at)
         if state.ended:
-            # This state is not obsolete, so the end that the record shows is an earlier run's.
+            # The record says that the job has ended, but the stranger's weights are not obsolete.
+            # So the record is of an earlier run. Forget that run's end and its history.
             state.ended = False
             state.history = ""
         # The stranger names its peers, so the lighthouse now knows which groups may hold state.

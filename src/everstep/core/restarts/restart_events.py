@@ -247,8 +247,8 @@ class ReportFailure(msgspec.Struct, frozen=True):
     why: str
     # This says what follows, such as "restart 2 of 10".
     then: str
-    # An exit code for the whole job, or 0. It is set if this group has made no step, and a restart
-    # would fail in the same way. If another group has committed a step, the job goes on anyway.
+    # Asks the lighthouse to end the whole job with this exit code, because a restart would fail in
+    # the same way. 0 asks nothing. The lighthouse agrees only if no group has committed a step.
     ends_with: int = 0
     is_restarted: bool = False
     is_before_first_step: bool = False
