@@ -28,10 +28,12 @@ class JobTimes:
 
     def __init__(self) -> None:
         self._stopwatch: Stopwatch | None = None
+        # The totals of the whole job.
         self._time = JobTime()
-        # The stopwatch's totals at the last update of `_time`. Only later time is yet to be added.
+        # A `Spent` is a reading of this process's stopwatch. This one was taken at the most recent
+        # update of `_time`. The next update adds what the stopwatch has counted since.
         self._spent_at_update = Spent()
-        # The fraction of the job's groups that made the last step.
+        # The fraction of the job's groups that made the most recent step.
         self._fraction_of_groups = 1.0
         self._stepped_at: collections.deque[float] = collections.deque(maxlen=RECENT_STEPS + 1)
 
@@ -50,8 +52,8 @@ class JobTimes:
         now = time.monotonic()
         if self._stopwatch is not None:
             took_s = now - self._stepped_at[-1] if self._stepped_at else 0.0
-            # `full_pace` measures the job's speed at its largest size so far. A step that fewer
-            # groups have made leaves it unchanged.
+            # `full_pace` is the job's speed with the most groups it has had. If that was 4 groups,
+            # `after` ignores a step that only 3 have made.
             self._stopwatch.full_pace = self._stopwatch.full_pace.after(groups, took_s)
         self._stepped_at.append(now)
         # `began_at` is 0 until the job's first step has been added.
@@ -76,10 +78,12 @@ class JobTimes:
         return list(msgspec.structs.astuple(self._time))
 
     def load_state_dict(self, state: object) -> None:
-        """Replace the totals with the job's. This process's time so far is not added to them."""
-        self._spent_at_update = self._spent_now()
-        # `taken_over` uses this process's time only to tell a join from a restart of the whole job.
-        self._time = msgspec.convert(state, JobTime).taken_over(self._spent_at_update, time.time())
+        """Replace the job's totals with those from a peer or a checkpoint."""
+        spent = self._spent_now()
+        # The next update adds only the time from now on.
+        self._spent_at_update = spent
+        # Time has passed since the totals were saved, and `taken_over` accounts for that gap.
+        self._time = msgspec.convert(state, JobTime).taken_over(spent, at=time.time())
         # The next heartbeat must carry the loaded time, or the lighthouse would use the old value.
         self._publish()
 
@@ -100,7 +104,10 @@ class JobTimes:
             return
         spent = self._spent_now()
         self._time = self._time.after(
-            self._spent_at_update, spent, self._fraction_of_groups, time.time()
+            before=self._spent_at_update,
+            current=spent,
+            share=self._fraction_of_groups,
+            at=time.time(),
         )
         self._spent_at_update = spent
 

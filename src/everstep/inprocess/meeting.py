@@ -111,7 +111,7 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     ranks do not come in time.
 
     The caller must keep a reference to the store until the function's first call begins. Rank 0 may
-    host the store itself, and if it freed the store earlier, slower ranks could not read the port.
+    be hosting the store, and slower ranks still have to read the port from it.
     """
     if group.size == 1:
         return OneRank(on_message), None
@@ -121,30 +121,32 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
 
     store, _, _ = next(rendezvous("env://", timeout=timedelta(seconds=terms.join_timeout_s)))
     deadline = time.monotonic() + terms.join_timeout_s
-    address = master_address()
+    master_addr = master_address()
     key = f"everstep/restartable/{next(_invocations)}"
     # If rank 0's process has been started again, the key and the server are there already.
     if group.rank == 0 and not store.check([key]):
-        store.set(key, json.dumps(_start_server(address, terms)))
+        store.set(key, json.dumps(_start_server(master_addr, terms)))
     port, nonce = json.loads(store.get(key))
     badge = Badge(secret=_secret(nonce), purpose=PURPOSE, about=str(group.rank).encode())
     # This connects to the server, and waits until both ends have proved that they know the secret.
-    sock = complete(Call((address, port), badge), deadline)
+    sock = complete(Call((master_addr, port), badge), deadline)
     sock.setblocking(True)
     # Set TCP_NODELAY, and the options that detect a dead connection.
     set_tcp_options(sock)
     # This rank may later host the TCPStore for the function's process groups, so it needs the
-    # address at which the others reach it.
-    own_host = address if _is_on_servers_host(sock) else sock.getsockname()[0]
+    # address at which the others reach it. Usually that is the local end of `sock`. But on the
+    # server's host the local end may be 127.0.0.1, so a rank there uses MASTER_ADDR.
+    own_host = master_addr if _is_on_servers_host(sock) else sock.getsockname()[0]
     return Link(sock, own_host, on_message), store
 
 
 def _is_on_servers_host(sock: socket.socket) -> bool:
-    own_host: str = sock.getsockname()[0]
-    servers_host: str = sock.getpeername()[0]
-    # Even on the server's host, `own_host` may differ from `servers_host`. Debian resolves the
-    # host's own name to 127.0.1.1, and a connection to that address comes from 127.0.0.1.
-    return own_host == servers_host or is_loopback(servers_host)
+    """Return whether this rank runs on the server's host. `sock` is connected to the server."""
+    local_ip: str = sock.getsockname()[0]
+    server_ip: str = sock.getpeername()[0]
+    # Comparing the two addresses is not enough. Debian resolves the host's own name to 127.0.1.1,
+    # and a connection to that address comes from 127.0.0.1.
+    return local_ip == server_ip or is_loopback(server_ip)
 
 
 def _start_server(address: str, terms: Terms) -> tuple[int, str]:
@@ -200,9 +202,10 @@ class _Server:
     """Passes the ranks' messages to the rules of calls.py, and sends out their answers."""
 
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
+        badge = Badge(secret=bytes.fromhex(secret), purpose=PURPOSE)
         # The gate admits only callers that know the secret. Each names its rank in the handshake's
         # field `about`, which must therefore consist of digits.
-        gate = Gate(listener, Badge(secret=bytes.fromhex(secret), purpose=PURPOSE), bytes.isdigit)
+        gate = Gate(listener, badge, accepts=bytes.isdigit)
         self._server = FrameServer(gate, self, _from_rank_decoder, FRAME_BYTES_MAX)
         self._calls = Calls(terms, time.monotonic())
         self._connections: dict[int, Connection] = {}

@@ -8,6 +8,8 @@ restarted. The workers are killed once two signals other than notices have arriv
     SIGUSR1, a notice   begins the drain
     SIGTERM             lets the drain go on
     a second SIGTERM    kills the workers
+
+The exception is SIGHUP, which counts only if it is the very first signal.
 """
 
 import contextlib
@@ -38,7 +40,7 @@ class AgentSignals:
 
     @property
     def first_stop_signal(self) -> int | None:
-        """The first signal that has arrived and was no notice, if there is one."""
+        """The first signal other than a notice, or None if none has arrived."""
         return self._non_notice_signals[0] if self._non_notice_signals else None
 
     @property
@@ -47,7 +49,11 @@ class AgentSignals:
         return len(self._non_notice_signals) > 1
 
     def exit_code_after_kill(self) -> int:
-        """Return the exit code that says that the last signal has ended this process too."""
+        """Return the agent's exit code for the case that `is_kill_requested` is true.
+
+        It is the code that a shell would report if the most recent signal had killed the agent.
+        Notices do not count.
+        """
         return SIGNAL_CODE_BASE + self._non_notice_signals[-1]
 
     @contextlib.contextmanager
@@ -75,6 +81,7 @@ class AgentSignals:
             return
         if number not in self._notice_signals:
             self._non_notice_signals.append(number)
-        # The first DrainRequested asks the workers to leave, and a second one kills them.
+        # The same event serves to drain and to kill. Its receiver (core/restarts/restart_policy.py)
+        # asks the workers to leave at the first DrainRequested, and kills them at the second.
         if is_first or self.is_kill_requested:
             self._on_event(DrainRequested(signal.Signals(number).name))
