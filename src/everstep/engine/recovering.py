@@ -101,10 +101,13 @@ class Recovery:
         StepInterrupted if a collective fails.
         """
         presence = self._presence
+        # A claim has a lineage only if this group has the state, or is to begin the job's history.
         if claim.lineage is not None:
+            # If the job resumes from a checkpoint, `ensure` reads that checkpoint now.
             self.held.ensure(claim.lineage)
             if not self.held.confirm_start_step(claim.lineage):
-                # The loaded checkpoint is of another step. The machine will make a new claim.
+                # The claim names one step, but `ensure` has read the checkpoint of another, as
+                # happens when the newest checkpoint is damaged. The machine will make a new claim.
                 return
         with presence.changed:
             quorum_rank = presence.replica.rank
@@ -115,8 +118,9 @@ class Recovery:
         group = presence.process_group
         old_quorum = self.transfers.quorum
         if old_quorum is not None and round_ != self._round:
-            # There has been a failure round. Its Notice usually aborts the old quorum's
-            # collectives. If it has not, others may still wait for this member in one of them.
+            # There has been a failure round. Usually its Notice has aborted the old quorum's
+            # collectives already. Abort them in any case, since other members may still be waiting
+            # for this member in one of them.
             group.abort(old_quorum.id)
         self._round = round_
         membership = Membership(
@@ -141,14 +145,15 @@ class Recovery:
         check_same_setup(claims, quorum_rank)
         self._tell_checkpoints(quorum, claims)
         self.transfers.enter(quorum, quorum_rank, claims)
-        # `warm_up` opens NCCL's connections ahead of the first large reduction. Either all members
-        # call it or none, and a member of release 0.2 never does.
+        # `warm_up` opens NCCL's connections ahead of the first large reduction. All members must
+        # call it together, so it is skipped if one of them runs release 0.2, which lacks it.
         if all(each.warms_up for each in claims):
             group.warm_up()
         # Some members' scripts may have received more of this step's results than others.
         units = [each.claim.units for each in claims]
         if min(units) < max(units):
             journal.share_missing_results(group, claim.units, min(units), max(units))
+        # Give the claims to the machine, which calls their exchange "the barrier".
         presence.feed(BarrierEnded(quorum.id, tuple(each.claim for each in claims)))
         plan = self._await_plan(quorum)
         if plan is not None:
@@ -160,7 +165,10 @@ class Recovery:
                 self._lend(plan)
 
     def _tell_checkpoints(self, quorum: Quorum, claims: Sequence[RankClaim]) -> None:
-        """Tell `checkpoints` the job's history, and the checkpoint folder of each group."""
+        """Tell `checkpoints` the job's history, and the checkpoint folder of each group.
+
+        The history is taken from the first member that has the state.
+        """
         members = zip(quorum.member_ids, claims, strict=True)
         folders = {member.replica_id: each.saves_to for member, each in members}
         for each in claims:
@@ -189,11 +197,14 @@ class Recovery:
         """Offer the state to the joiners that the plan names, and wait until all joiners have it.
 
         This rank must not train meanwhile, because it lends its live tensors. It would have to wait
-        anyway, since the step cannot commit before the joiners take part. For a partial member,
-        this waits only until it has enough of the state to run along.
+        anyway, since the step cannot commit before the joiners take part. If the plan gives this
+        rank no joiner to serve, the rank only waits.
 
-        The wait is a barrier, which each joiner enters after its fetch. Raises StepInterrupted if
-        the barrier fails. Even then, no joiner reads the tensors after this call has ended.
+        The wait is a barrier, which each joiner enters after its fetch. A joiner that will run
+        along (a partial member) fetches only a part of the state before it enters.
+
+        Raises StepInterrupted if the barrier fails. Even then, no joiner reads the tensors after
+        this call has ended.
         """
         presence = self._presence
         started_at = time.monotonic()
@@ -207,7 +218,8 @@ class Recovery:
                         self.transfers.describe(plan.lineage, each, plan.donors_of(each))
                         for each in joiners
                     ]
-                    # One snapshot serves all these joiners, since either all or none run along.
+                    # The kind of snapshot depends on whether the joiner will run along. That is the
+                    # same for all these joiners, so the first one's snapshot serves them all.
                     snapshot = self._snapshot(plan, joiners[0])
                     shared_key = transfers[0].key
                     # Callbacks run in reverse order, so the snapshot is revoked first.
@@ -227,7 +239,8 @@ class Recovery:
         """Count the time from now on as waiting for joiners."""
         presence = self._presence
         with presence.changed:
-            # While the machine's plan has joiners, `book` counts the time as waiting.
+            # `book` lets the machine choose how the time counts. The machine sees the joiners in
+            # its plan, and chooses "waiting".
             presence.timekeeper.book(presence.replica.next_move())
 
     def _snapshot(self, plan: RecoveryPlan, joiner: int) -> Snapshot:

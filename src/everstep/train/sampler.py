@@ -120,6 +120,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._progress = SamplerProgress(
             length, batch_size=batch_size, global_batch_size=global_batch_size
         )
+        # `_blocks.used` lists the uncommitted blocks whose batches the script has been given.
         self._blocks = RankBlocks(engine, self._progress, shard)
 
         # The loop's epoch. `batches()` ends when this epoch does.
@@ -156,7 +157,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             while epoch < count:
                 self._loop_epoch = epoch
                 yield epoch
-                # `_loop_epoch` may have risen, if this group has rejoined (`load_state_dict`).
+                # If this group has rejoined the job during the `yield`, `load_state_dict` may have
+                # raised `_loop_epoch`.
                 epoch = self._loop_epoch + 1
                 # After the last epoch no step is begun, since the others may have left the job.
                 if epoch < count:
@@ -164,6 +166,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                     self._skip_to(epoch)
                     self._engine.start_step()
                     epoch = max(epoch, self._progress.epoch)
+            # A checkpoint may have waited for the script's end-of-epoch code. Write it now.
             self._engine.save_after_epoch()
         finally:
             self._epoch_count = 0
@@ -284,14 +287,15 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._engine.advice.validates_with_sampler()
 
     def _try_end_epoch(self) -> bool:
-        """Return whether the loop's epoch is over: a step has just taken the job past it.
+        """Return whether the loop's epoch is over, because the job has reached a later epoch.
 
         If so, a checkpoint that is due is postponed until after the script's end-of-epoch code.
         """
-        if self._blocks.used:
+        has_uncommitted_batches = bool(self._blocks.used)
+        if has_uncommitted_batches:
             return False
         is_job_in_later_epoch = self._progress.epoch > self._loop_epoch
-        # The engine checks that the last step has committed.
+        # The engine adds one condition: the most recent step must have committed.
         return self._engine.try_end_epoch(is_job_in_later_epoch)
 
     def _skip_to(self, epoch: int) -> None:
@@ -390,9 +394,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def check(self, contributions: Contributions) -> str:
         """Return why these contributions must not commit together, or ""."""
         share = self._blocks.share
-        # In the usual step, all slots are filled in order and all members have drawn equally often.
-        # Then `common` returns one contribution that stands for all, and otherwise None.
-        if contributions.common(share.total) is not None:
+        # In a usual step, all slots are filled in order and all members have drawn equally often.
+        is_usual_step = contributions.common(share.total) is not None
+        if is_usual_step:
             return ""
         # `slots` is 0 for a member that has drawn nothing from a sampler in this step.
         drawing = [drawn for drawn in contributions.values() if drawn.slots]
@@ -405,7 +409,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         overlap = find_overlap(contributions)
         if overlap:
             return overlap
-        # No later step can make up for samples that the job's last step lacks.
+        # With `global_batch_size`, later steps make up for the samples that a step lacks. The job's
+        # final step has no later steps, so it may commit only with all its blocks.
         may_be_last = self._progress.may_be_last_step(self._epoch_count)
         if may_be_last and self._progress.missing_blocks(contributions, share):
             return "the last step lacks the samples of a group that is gone; it is made again"
@@ -419,10 +424,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 self._warn_if_groups_are_absent(decision.contributions)
             self._progress.commit(block_numbers, decision.contributions, share)
         elif self._progress.may_be_last_step(self._epoch_count):
-            # The job's final step must cover all remaining blocks. Usually a dead member keeps its
-            # blocks until the next commit, so that step could never commit. Forgetting who has
-            # contributed deals the blocks out again among the living. All members do so here,
-            # since they all see the abort.
+            # The aborted step may be the job's final one, which `check` refuses while blocks are
+            # missing. `contributors` lists the members that made the previous committed step. Each
+            # of them keeps its slot, even if it has died. A dead member's blocks would then be
+            # missing in every retry. Clearing the list gives all slots to living members. Every
+            # member sees the abort, and clears its list here.
             self._progress.contributors = []
         self._blocks.step_decided(self._loop_epoch, is_left_out=decision.is_left_out)
 
@@ -432,6 +438,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._has_warned_of_steps = True
             first_member = next(iter(contributions))
             is_logging_rank = self._engine.rank_name == f"{first_member.replica_id}/0"
-            # A loop with endless epochs, such as a trainer's, counts the steps and gets no warning.
-            if is_logging_rank and self._epoch_count < EPOCHS_MAX:
+            # A loop with endless epochs, such as a trainer's, ends after a number of steps. The
+            # length of an epoch does not matter to such a loop.
+            has_endless_epochs = self._epoch_count >= EPOCHS_MAX
+            if is_logging_rank and not has_endless_epochs:
                 log.warning(_MORE_STEPS_WARNING, len(contributions), self._engine.announced_groups)
