@@ -1,7 +1,8 @@
 """Decides which rank of the job is the main one.
 
-The main rank is the one that saves and logs for the whole job. Take the groups that made the latest
-step, in the quorum's order: the main rank is rank 0 of the first of these groups.
+The main rank is the one that saves and logs for the whole job. It is rank 0 of the *main group*.
+The *contributors* are the groups that made the latest committed step, in the quorum's order. The
+main group is the first contributor that is still a member.
 """
 
 from collections.abc import Sequence
@@ -19,41 +20,46 @@ def is_main_before_first_step(settings: ManagerSettings) -> bool:
 
 
 class MainRank:
-    """Tracks which groups made the last step, and so whether this rank is the main one.
+    """Tracks the contributors, and whether this rank is the main one.
 
-    `is_main` changes only where a step begins or ends, and where an evaluation ends. Suppose that
-    it changed with every new quorum. At the job's end the main group saves the model and leaves. A
-    slower group would then become the main one, and save the model again.
+    `is_main` changes only when a step begins or ends, and when an evaluation ends. A new quorum
+    alone must not change it, because at the job's end the main group saves the model and leaves. A
+    slower group would then become the main group, and save the model again.
     """
 
     def __init__(self) -> None:
-        # The groups that made the last committed step, in rank order.
+        # The contributors of the latest step that this group has seen commit.
         self.last_members: tuple[MemberId, ...] = ()
-        # It is None before this group's first step.
+        # This is None before this group's first step.
         self.is_main: bool | None = None
-        # This group has lost its state since its last step, so `last_members` may be out of date.
+        # True from when this group loses its place in the quorum until it commits a step again. The
+        # others may train on in that time, so `last_members` may be out of date.
         self._is_left_out = False
 
     def step_begun(self, presence: Presence, begun: Beginning) -> None:
-        """Update `is_main`. A new joiner does not know who made the last step, and is not main."""
-        first = self.first_among(presence, begun.members)
-        self.is_main = first == begun.member and _may_be_main(presence)
+        """Update `is_main` for the members with which the step begins."""
+        this_group = begun.member
+        main_group = self.first_among(presence, begun.members)
+        self.is_main = main_group == this_group and _may_be_main(presence)
 
     def evaluation_ended(self, presence: Presence, is_first_survivor: bool | None) -> None:
         """Update `is_main` after `manager.evaluate`, in case the main group has died during it.
 
-        That cannot wait for the next step: the script may save its final model right away.
+        The update cannot wait for the next step: the script may save its final model right away.
 
         `is_first_survivor` says whether this is the first of the groups that have survived the
-        evaluation. It is None if this group shared the evaluation with no other, and cannot know.
+        evaluation. It is None if this group cannot know, for example because it evaluated alone.
         """
         if is_first_survivor is not None:
             self.is_main = is_first_survivor and _may_be_main(presence)
 
     def first_among(self, presence: Presence, members: Sequence[MemberId]) -> MemberId | None:
-        """Return the first of `members` that made the last step, or None if that is unknown.
+        """Return the first contributor that is among `members`, or None if none is known.
 
-        If the job has made no step since it began or resumed, return the first of all `members`.
+        A group that has just joined or was left out knows no contributors, and gets None.
+
+        The exception is a job that has made no step since it began or resumed. Such a job has no
+        contributors yet, and the result is `members[0]`.
         """
         contributors = () if self._is_left_out else self.last_members
         first = next((member for member in contributors if member in members), None)
@@ -77,17 +83,17 @@ class MainRank:
         self._is_left_out = True
 
     def participating_rank(self, presence: Presence) -> int | None:
-        """Return this group's index among the members that made the last step, or None.
+        """Return this group's index among the contributors that are still in the quorum.
 
-        Groups that have left the quorum since that step are not counted. Before the history's first
-        step, all members count. None means that this group is not among those that count.
+        Return None if this group is not one of them. The exception is a job that has made no step
+        since it began or resumed: there, the result is this group's rank in the quorum.
         """
         with presence.changed:
             replica = presence.replica
             if replica.quorum is None or replica.lineage is None:
                 return None
             if _is_before_first_step(replica.lineage):
-                # A group is settled once it has entered its quorum and holds the state.
+                # A group is settled once it has entered its quorum and holds the training state.
                 return replica.rank if replica.is_settled else None
             contributors = [
                 member for member in replica.quorum.member_ids if member in self.last_members
@@ -96,8 +102,9 @@ class MainRank:
 
 
 def _may_be_main(presence: Presence) -> bool:
-    # A group that has returned after a failure is *relieved* once all members that were there
-    # before it have finished the job. One of those was the main one, and has saved the final model.
+    # Suppose that this group has failed and joined again, and that all older members then finish
+    # the job. This group is now *relieved* (core/lighthouse/ending.py). It must not become the main
+    # group, because saving the final model is the task of one of the older members.
     return presence.group_rank == 0 and not presence.replica.is_relieved
 
 

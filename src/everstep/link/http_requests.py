@@ -1,9 +1,9 @@
 """Sends one HTTP request to a lighthouse, and turns a bad answer into an error with a remedy.
 
 A *target* (dial.py) has the job's token and the addresses of one or several lighthouses.
-`request_in_turn` tries these until one answers, and operate.py builds its requests on it. A caller
-that picks the address and reads the response itself, such as subscription.py, uses `connect` and
-`request`. All of these block.
+`request_in_turn` tries the addresses until one answers. A caller that picks the address and reads
+the response itself, such as subscription.py, uses `connect` and `request`. All three functions
+block.
 """
 
 import http.client
@@ -47,7 +47,9 @@ def connect(target: LinkTarget, url: str, timeout_s: float) -> http.client.HTTPC
 def request(
     connection: http.client.HTTPConnection, target: LinkTarget, method: str, path: str, scope: str
 ) -> http.client.HTTPResponse:
-    """Send one request with the key for `scope` (see `auth.http_key`), and return the response.
+    """Send one request, and return the response.
+
+    `scope` is the permission that the request needs: "read" or "operate".
 
     Raises OSError or HTTPException, and LighthouseRefused for a wrong token.
     """
@@ -64,12 +66,12 @@ def request(
 
 def check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: str) -> None:
     """Raise ConfigError if the response cannot have come from a lighthouse's API."""
-    # A lighthouse accepts the HTTP methods that its clients use.
+    # These two statuses reject the HTTP method. A lighthouse accepts every method that we send.
     if response.status in (http.client.METHOD_NOT_ALLOWED, http.client.NOT_IMPLEMENTED):
         raise ConfigError(not_a_lighthouse_message(url))
-    # The API never answers with the type text/html: even /api/v1/report is text/plain.
+    # The API never answers with a web page, so a page with status 200 or 404 means a wrong address.
+    # Other statuses prove nothing: a proxy may send a 502 page while its lighthouse is down.
     is_web_page = response.headers.get_content_type() == "text/html"
-    # A web page with another status, such as 502, may come from a proxy whose lighthouse is down.
     if is_web_page and response.status in (http.client.OK, http.client.NOT_FOUND):
         raise ConfigError(not_a_lighthouse_message(url))
 
@@ -79,7 +81,8 @@ def request_in_turn(
 ) -> str:
     """Try the target's lighthouses in turn, and return the text of the first that answers.
 
-    If `may_repeat` is False, a request that was sent and got no answer goes to no further address.
+    Pass `may_repeat=False` for a request that does harm if it arrives twice. If such a request is
+    sent and gets no answer, the remaining addresses are not tried.
 
     Raises LighthouseUnreachable if none answers, or for status 503. Raises LighthouseRefused for a
     wrong token, and ConfigError for any other error status.
@@ -114,8 +117,8 @@ def request_in_turn(
         if response.getheader(NOBODY_LEADS) is None:
             _check_status(response.status, text, url, path)
             return text
-        # An agent has answered that it knows no lighthouse. Perhaps that agent is just cut off
-        # from the job's other nodes, so try the next address.
+        # The header is set: an agent has answered that it knows no lighthouse. Perhaps that agent
+        # is just cut off from the job's other nodes, so try the next address.
         reasons.append(text)
     raise LighthouseUnreachable(
         f"no lighthouse at {target.url}: {'; '.join(dict.fromkeys(reasons))}"

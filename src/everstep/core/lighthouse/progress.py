@@ -1,17 +1,17 @@
 """Finds a stuck member: it is connected, but its training thread stands still while others wait.
 
 Heartbeats say what a member's training thread is doing, and for how long. A member that is not
-waiting for the others is a *laggard*. Its *limit* (timeout) is ten times the longest time that any
-member has lately computed between two collectives (core/hangs/learning.py). The limit counts from
-the moment when the last of the others began to wait. When it has passed, the laggard is asked for a
-fresh heartbeat (`ask`), and that heartbeat decides (`verdict`).
+waiting for the others is a *laggard*. Its *limit* is how long it may keep them waiting. The usual
+limit is learned: ten times the longest time that any member has lately computed between two
+collectives (core/hangs/learning.py). The clock starts once all the others wait. When the limit has
+passed, the laggard is asked for a fresh heartbeat (`ask`), and that heartbeat decides (`verdict`).
 
-Nobody is judged stuck while the laggards are a majority, or while one of them fetches the state or
-is in a *section* (a named part of the script).
+Nobody is judged stuck while the laggards are a majority, or while one of them fetches the training
+state or is in a *section* (a named part of the script).
 
-A *newcomer* is a member in its first steps. If it compiles for long, groups that have trained for a
-while go on without it (`judge_newcomer`). It is not ended like a stuck member, and joins again when
-it is done.
+A *newcomer* is a member in its first steps, which may be slow because it compiles. If it keeps the
+others waiting for too long, they go on without it (`judge_newcomer`). A stuck member is told to
+end, but a newcomer lives on, and joins again when it is done.
 
 The idea of the limit comes from adaptive accrual detectors, and from the learned section timeouts
 of NVIDIA's resiliency extension. Judging by whether others wait is our own: a job whose members all
@@ -27,13 +27,13 @@ from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Cause, Heartbeat
 from everstep.core.types import MemberId, OrderedSet, Quorum
 
 FACTOR = 10.0
-# Once a member's process has made this many steps, its times count towards the learned limit, and
-# that limit applies to it.
+# A member is a newcomer until its process has made this many steps. After that, the limit is
+# learned from this member's computing times too, and applies to this member.
 STEPS_ENOUGH = 10
 # While there are more laggards than this, none of them is judged.
 LAGGARDS_MAX = 16
-# The timeout for a newcomer is this factor times the others' longest time between two collectives,
-# and at least NEWCOMER_S.
+# The others wait for a newcomer for this factor times their own longest time between two
+# collectives, and for at least NEWCOMER_S.
 NEWCOMER_FACTOR = 3.0
 NEWCOMER_S = 1.0
 # Two heartbeats report the same activity if its start times differ by at most this much.
@@ -78,11 +78,13 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: OrderedSet[MemberId] = OrderedSet()
-        # The waiting members, except restarted groups whose loop may run past the job's last step
-        # (`may_overrun`). `limit_of` explains why that matters.
+        # A restarted group that counts its own steps, as in `for step in range(n)`, begins again at
+        # 0. Its loop may therefore run past the job's end (ending.py), and its heartbeats say
+        # `may_overrun`. This set is `_waiting` without such groups.
         self._waiting_before_end: OrderedSet[MemberId] = OrderedSet()
+        # The most recent moment at which any member began to wait.
         self._last_wait_began_at = 0.0
-        # How long each member's last transfer of the state from other members took.
+        # How long each member's most recent fetch of the training state took.
         self._recovery_s: dict[MemberId, float] = {}
         # How often the others have gone on without each newcomer, by replica_id.
         self._times_left_out: dict[str, int] = {}
@@ -147,7 +149,7 @@ class ProgressJudge:
                 return None
             if not laggard.is_probed:
                 deadlines.append(self._awaited_since(laggard) + self.limit_of(laggard.beat))
-        # The latest deadline counts, since nobody is stuck until all laggards are past their limit.
+        # Nobody is stuck until all laggards are past their limit, so take the maximum.
         return max(deadlines, default=None)
 
     def ask(self, now: float) -> list[MemberId]:
@@ -191,11 +193,11 @@ class ProgressJudge:
         laggard = self._laggards.get(member)
         if laggard is None or not self._learned.has_reports or len(self._laggards) > LAGGARDS_MAX:
             return None
-        # If an established member computes too, the newcomer is not the only cause of the wait.
+        # A newcomer is left out only if newcomers alone cause the wait.
         if not all(map(_is_newcomer, self._laggards.values())):
             return None
-        # Going on without the newcomer costs the others another transfer of their state. So they
-        # wait at least as long as the last transfer took.
+        # A newcomer that is left out has to fetch the training state from the others again. So they
+        # wait at least as long as its previous fetch took.
         floor_s = max(NEWCOMER_S, self._recovery_s.get(member, 0.0))
         # Some newcomers never get faster, so the limit doubles whenever this member is left out.
         times = self._times_left_out.get(member.replica_id, 0)
@@ -213,29 +215,31 @@ class ProgressJudge:
     def limit_of(self, beat: Heartbeat) -> float:
         """Return for how many seconds the member that sent this heartbeat may stand still.
 
-        That is the learned limit, except in three cases, which get the long fixed one:
+        Usually that is the learned limit. In three cases the member gets at least `initial_s`:
 
-        - The member has made few steps, and may still be importing, compiling or loading its first
-          batches.
-        - It evaluates. The limit restarts with each forward pass in eval mode.
-        - Only restarted groups wait for it, in a loop like `for step in range(n)`. Such a loop
-          starts again at 0, so they may wait in a step after the job's last (ending.py). The member
-          may then have finished the training, and be saving the final model.
+        - It has made few steps, and may still be importing, compiling or loading its first batches.
+        - It evaluates. Each forward pass in eval mode counts as progress, and restarts the clock.
+        - It may have finished the training, and be saving the final model. That is possible if all
+          waiting members are restarted groups whose loop may run past the job's end. They would
+          then be waiting in a step that this member never makes.
         """
         usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
         is_warming_up = beat.steps < STEPS_ENOUGH
         is_evaluating = beat.activity is Activity.EVALUATING
-        may_be_at_end = bool(self._waiting) and not self._waiting_before_end
-        if is_warming_up or is_evaluating or may_be_at_end:
+        all_waiting_may_overrun = bool(self._waiting) and not self._waiting_before_end
+        if is_warming_up or is_evaluating or all_waiting_may_overrun:
             return max(self._initial_s, usual)
         return usual
 
     def _awaited_since(self, laggard: _Laggard) -> float:
-        """Return since when all waiting members have waited for the laggard's current activity."""
+        """Return the moment from which the laggard's limit counts."""
         return max(laggard.since, self._last_wait_began_at)
 
     def _are_laggards_few(self) -> bool:
-        """Return whether the laggards are few. If most members take long, that is on purpose."""
+        """Return whether there are laggards, and few enough of them to be judged.
+
+        If most members take long at the same time, the script presumably intends that.
+        """
         return 0 < len(self._laggards) <= min(LAGGARDS_MAX, len(self._waiting))
 
     def _is_past_limit(self, laggard: _Laggard) -> bool:

@@ -4,15 +4,15 @@ Does it train, how fast, who is missing, why, and what happens next? The web pag
 `everstep status`, `top` and `why` show this summary and nothing else, so they never disagree.
 
 The summary has two sources. The *chronicle* (chronicle.py) has a record for each group, built from
-the events. The raw status, called `job` here, is the lighthouse's present state. Its less obvious
-entries are:
+the events. The raw status, called `job` here, is what the lighthouse knows of the job right now.
+Its less obvious entries are:
 
     members   a row for each process that has connected, whether or not it is in the quorum
     agents    what the agents have reported (node_book.py)
     pace      the job's step, speed, loss and checkpoints (core/lighthouse/pace.py)
-    missed    the absent groups that the job waits for, because they may hold its state
+    missed    the absent groups that the job waits for, because they may hold its weights
     waits     a text that says what the job is waiting for, or ""
-    choice    a text that asks the operator which of several rival states to keep, or ""
+    choice    if groups train on rival weights, a text that asks the operator which to keep; else ""
 
 This file builds the entries about the whole job, and group_rows.py those about each group.
 """
@@ -70,11 +70,12 @@ def summary(
     state, why = _job_state(job, records, training)
     is_finished = state is OverallState.FINISHED
     pace = dict(_pace_of(job))
-    # The pace's "history" is the points of a graph, which `history()` returns separately.
+    # The summary leaves out the points of the graph. Readers get them from `history()` below.
     del pace["history"]
     job_time = JobTime(**pace.pop("time"))
-    # The members have accounted for the time up to `job_time.until`. The time since then counts as
-    # lost only while the job stands still.
+    # Goodput is the share of the time that went into training. The members have reported their time
+    # up to `job_time.until`. If the job trains or has finished, goodput is measured up to there.
+    # Otherwise it is measured up to now, so that the time since the report counts as lost.
     until = job_time.until if state in (OverallState.TRAINING, OverallState.FINISHED) else at
     newest_incidents = list(reversed(chronicle.incidents))[:INCIDENTS_MAX]
     entries = {
@@ -135,8 +136,8 @@ def history(job: Job) -> object:
 def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
     """Return the groups' records.
 
-    The group "" stands for a job without replica groups. If its nodes have since become replica
-    groups, it remains as a FINISHED record beside theirs, and is left out here.
+    A job without replica groups has a single record, named "". If the job's nodes later become
+    replica groups, the record "" stays in the chronicle as FINISHED. It is then left out here.
     """
     records = list(chronicle.groups.values())
     if len(records) == 1:
@@ -151,7 +152,7 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[Ove
     if job["waits"]:
         return OverallState.WAITING, job["waits"]
     if job["choice"]:
-        # The groups train on until the operator has chosen a state.
+        # The groups train on while the operator decides which of the rival weights to keep.
         return OverallState.TRAINING, job["choice"]
     if training:
         if stall := stall_of_members(job):
@@ -162,6 +163,7 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[Ove
             return OverallState.TRAINING, why
         return OverallState.TRAINING, ""
     if any(record.state is GroupState.RUNNING for record in records):
+        # The script has no Manager. That is called a *plain* job.
         return standstill.of_plain_job(job)
     on_their_way = (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING)
     if any(record.state in on_their_way for record in records):
