@@ -147,8 +147,8 @@ def groups_in_total(options: ParsedOptions, meeting: Meeting, groups: int) -> in
 def may_change_group(options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]) -> bool:
     """Return whether this node may move to another replica group that lacks a node.
 
-    The lighthouse moves a node that finds its own group full, or too small to start. It sends the
-    node to a group that has nodes already, unless `groups_to_choose_from` allows empty groups too.
+    A node is idle if its own group is full, or has too few nodes to start. The lighthouse can send
+    an idle node to a group that lacks one (core/rendezvous/vacancies.py).
 
     A node may move if its group was derived from its number, and not named explicitly. A node with
     several groups may move only if each group consists of a single node.
@@ -164,21 +164,20 @@ def may_change_group(options: ParsedOptions, node: NodePlacement, groups: tuple[
 def groups_to_choose_from(
     options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]
 ) -> int:
-    """Return how many groups this node may choose from, if it finds its own group full.
+    """Return the job's number of groups if this node may move to an empty group, or else 0.
 
-    This extends the move of `may_change_group` to groups that have no node yet. The result has no
-    effect on a node that may not move.
+    Suppose that two `srun` commands, or two Kubernetes Jobs, start nodes for one job. Each numbers
+    its nodes from 0. So too many nodes pick group 0, and group 1 stays empty. A node that finds
+    group 0 full must then move to group 1. The lighthouse has never heard of an empty group, so the
+    node tells it how many groups there are. The move also requires `may_change_group`.
 
-    Each Kubernetes Job and each Slurm step (one `srun`) numbers its nodes from 0. Suppose that two
-    of them start nodes for one job. Then two nodes pick group 0, and another group gets no node. So
-    the node that finds its group full may move to any unused group of the job.
+    The result is 0 in these cases:
 
-    The result is the job's number of groups, or 0 if the node has no such choice:
-
-    - The node has no number, or the user has chosen it with `--node-rank`.
-    - The number is beyond the job's groups, so the node is meant to be a spare.
-    - Its Slurm step has enough nodes for all groups, so there is no other step, and the numbers are
-      unique. This case never applies under Kubernetes, which does not report its number of nodes.
+    - The job's number of groups (`--num-replica-groups`) is not given.
+    - The node has no number, or the user has chosen its number with `--node-rank`.
+    - The nodes with lower numbers already fill all groups, so this node is meant to be a spare.
+    - This node's `srun` has started enough nodes for all groups, so no second `srun` is expected.
+      Only Slurm reports how many nodes it has started. Kubernetes does not.
     """
     total = options.num_replica_groups or 0
     if node.number is None or options.is_given("node_rank"):
@@ -200,11 +199,11 @@ def placement_in_group(
     """
     nodes_max = options.max_nodes
     if groups and node.number is not None:
-        # `nodes_started` counts the nodes of all groups. It is reset to 0 (unknown), or the other
-        # groups' nodes would be taken for spares of this group.
+        # `nodes_started` counts the nodes of all groups. The other groups' nodes would be mistaken
+        # for spares of this group, so the count is reset to 0 (unknown).
         in_group = dataclasses.replace(node, nodes_started=0)
         # A node that may change groups gets no number, since a node of its new group might have the
-        # same one. With `ranks=infrastructure` the node keeps a number, since that sets its rank.
+        # same one. The exception is `ranks=infrastructure`, which takes the rank from the number.
         if may_change_group(options, node, groups) and ranks != RankPolicy.INFRASTRUCTURE.value:
             return dataclasses.replace(in_group, number=None)
         return dataclasses.replace(in_group, number=node.number % nodes_max)

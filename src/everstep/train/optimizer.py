@@ -56,9 +56,9 @@ class Optimizer(torch.optim.Optimizer):
     next `zero_grad()` aborts the skipped step.
     """
 
-    # A fused optimizer sets this to True. A GradScaler then calls `step()` even with non-finite
-    # gradients, and the optimizer would skip its update after the step has committed. With False
-    # the GradScaler does not call `step()`, as for other optimizers, so all groups skip alike.
+    # False makes a GradScaler skip `step()` if a gradient is not finite, alike in all groups.
+    # Without this line, the wrapper would pass on a fused optimizer's True. The GradScaler would
+    # then call `step()`, and the step would commit although the fused optimizer skips its update.
     _step_supports_amp_scaling = False
 
     # torch's own __init__ is not called: all state belongs to the wrapped optimizer.
@@ -84,19 +84,19 @@ class Optimizer(torch.optim.Optimizer):
         self._engine = engine
         self._optimizer = optimizer
         self._before_step = before_step
-        # All of torch's schedulers that refer to this optimizer, whether or not they were passed.
+        # This finds all of torch's schedulers for this optimizer, in `schedulers` or not.
         self._script_schedulers = ScriptSchedulers(optimizer, self)
         self._skip_nonfinite = skip_nonfinite
         self._name = name
-        # How many modules were wrapped in es.DistributedDataParallel at the last `_check_averaged`.
+        # How many modules es.DistributedDataParallel had wrapped when `_check_averaged` last ran.
         self._modules_at_last_check = 0
         # The schedulers that `step()` advances, and the `last_epoch` of each after the last commit.
         self._schedulers = schedulers
         self._scheduler_counts_at_commit: list[int] = []
         # The number of steps in a row after which the script has also stepped these schedulers.
         self._double_steps_in_a_row = 0
-        # If optimizer state from another group or a checkpoint does not fit here, this describes
-        # the optimizer that the state came from (see `_kind`). Otherwise it is "".
+        # The job's optimizer state comes from another group or a checkpoint. If that state does not
+        # fit here, this is the description (`_kind`) of the optimizer that made it. Else it is "".
         self._mismatched_job_kind = ""
         self._edited_settings = EditedSettings()
         self._tensor_settings = TensorSettings(optimizer.param_groups)
@@ -130,8 +130,8 @@ class Optimizer(torch.optim.Optimizer):
                 why="this step changed no weight: it only made the optimizer's state",
                 loss=loss,
             )
-        # The script may have made or changed this optimizer since the forward pass. If so, it must
-        # still load its part of the state that came from another group or from a checkpoint.
+        # The script may have made or changed this optimizer after the job's state arrived from
+        # another group or a checkpoint. In that case, load the optimizer's part of that state now.
         self._engine.live_state.load_late()
         # Raise ConfigError if another object has since been registered under this optimizer's name.
         self._engine.live_state.check_still_registered(self._name, self._load_as_joiner)
@@ -153,9 +153,9 @@ class Optimizer(torch.optim.Optimizer):
         return decision if loss is None else dataclasses.replace(decision, loss=loss)
 
     def _check_kind(self) -> None:
-        """Report to the engine if the job's optimizer state did not fit this optimizer.
+        """Raise ConfigError if the job's optimizer state did not fit this optimizer.
 
-        The engine then raises ConfigError, except in the cases that `script_differs` lists.
+        A group that takes no full part in this step gets no error: see `Engine.script_differs`.
         """
         if self._mismatched_job_kind:
             self._engine.script_differs(
@@ -170,16 +170,16 @@ class Optimizer(torch.optim.Optimizer):
         # is checked. Otherwise one check is enough, until the script wraps another module.
         wrapped_count = self._engine.modules.wrapped_so_far
         if wrapped_count == 0 or wrapped_count != self._modules_at_last_check:
-            # `find` also removes the hooks that watch the parameters, so it is called in any case.
+            # Stop watching the parameters, and get the ids of those whose gradient the script sets.
             set_by_script = self._fed.stop_and_find()
-            # Fed parameters are not checked, since their gradients are derived from those that a
-            # wrapped module has averaged. Without a wrapped module, no parameter counts as fed.
-            fed: set[int] = set() if wrapped_count == 0 else set_by_script
-            self._engine.check_averaged(it for it in self._parameters() if id(it) not in fed)
+            # The script derives those gradients from the averaged gradients of a wrapped module, so
+            # they need no check. If there is no wrapped module, every parameter is checked.
+            exempt: set[int] = set() if wrapped_count == 0 else set_by_script
+            self._engine.check_averaged(it for it in self._parameters() if id(it) not in exempt)
             self._modules_at_last_check = wrapped_count
 
     def _watch_unaveraged(self) -> None:
-        """Watch the parameters outside of wrapped modules, to learn which of them are fed."""
+        """Watch the parameters outside of wrapped modules, to see which `.grad` the script sets."""
         self._fed.watch(
             it for it in self._parameters() if not self._engine.modules.has_parameter(it)
         )
@@ -187,10 +187,11 @@ class Optimizer(torch.optim.Optimizer):
     def _unregistered_parameters(self) -> dict[str, torch.Tensor]:
         """Return the parameters that belong to no registered module, by index in the optimizer.
 
-        No module's state includes them, so joiners get them with the optimizer's state.
+        A module is registered if the script has wrapped it, or has given it to the Manager. Joiners
+        get the state of those modules. They get all other parameters with the optimizer's state.
         """
         engine = self._engine
-        # A script that wraps no module registers all trained parameters itself.
+        # A script that wraps no module must itself give all trained parameters to the Manager.
         if not engine.modules.wrapped_so_far:
             return {}
         modules = engine.comparison.modules().values()
@@ -234,9 +235,10 @@ class Optimizer(torch.optim.Optimizer):
         the group joins the job, so that no other group has to wait for the search.
         """
         schedulers = self._script_schedulers.find()
-        # Record settings such as `lr`, unless the script has overwritten them by loading a
-        # checkpoint itself. Before the join, only such a load makes `batches_committed` nonzero.
-        if self._engine.batches_committed == 0:
+        # Before the group joins, it has committed batches only if the script has loaded a
+        # checkpoint itself. Settings such as `lr` are then the checkpoint's, and not the script's.
+        has_script_loaded_checkpoint = self._engine.batches_committed != 0
+        if not has_script_loaded_checkpoint:
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 
     def _state_for_joiners(self) -> dict[str, Any]:
@@ -289,6 +291,7 @@ class Optimizer(torch.optim.Optimizer):
             group.update(loaded)
         # The list is changed in place, since an optimizer within this one may share it.
         self._optimizer.param_groups[:] = groups
+        # Do the same for settings that the script gave as tensors, such as `lr=torch.tensor(0.1)`.
         self._tensor_settings.put_back(groups, job_state.get("tensor_settings", ()))
 
         # Load the values of the `_unregistered_parameters`.
@@ -298,8 +301,8 @@ class Optimizer(torch.optim.Optimizer):
         self._edited_settings.load_state_dict(job_state.get("began_with", ()))
         # Warn if the loaded state overrides the script's settings.
         if is_from_checkpoint or self._engine.batches_committed > 0:
-            # Training may have changed some settings by itself. So report only those that somebody
-            # has edited in the script (edited_settings.py).
+            # Training may have changed settings such as `lr`, so a difference is normal. Report
+            # only the settings that were edited in the script since the job began.
             current = settings_of(self._optimizer, self._script_schedulers.find())
             self._edited_settings.warn_of_unused(current, is_from_checkpoint=is_from_checkpoint)
         elif differing:

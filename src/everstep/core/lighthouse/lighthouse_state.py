@@ -54,7 +54,8 @@ class OpenRound(msgspec.Struct):
     reports: dict[MemberId, Report] = {}
     # Why the round cannot be decided, as last sent to the members.
     why_undecided: str = ""
-    # That reason names no way out, since absent groups still had time to connect (way_out.py).
+    # `why_undecided` usually tells the operator how to end the wait (way_out.py). This is True if
+    # that advice was left out, because the lighthouse had just started and groups might connect.
     is_advice_withheld: bool = False
 
 
@@ -97,8 +98,8 @@ class JobState:
                    restarted group that waits as a joiner is also `gone`.
     """
 
-    # The job has had quorums, but this lighthouse has begun without a record of the last one.
-    # `begin` sets this.
+    # When this lighthouse began, its record had no quorum, although some group might hold state.
+    # That happens after a damaged journal, for example. `begin` sets this.
     has_lost_quorums = False
     # The groups that are alive are expected to connect by this time. `begin` sets this too.
     returns_due_at = 0.0
@@ -115,8 +116,8 @@ class JobState:
             ask_before_s=config.heartbeat_timeout_s / 2,
         )
         self.joiners: OrderedSet[MemberId] = OrderedSet()
-        # Any record may be out of date: somebody may have restored an old copy of the journal.
-        may_be_old = record is not None or is_journal_damaged
+        # A journal, even a damaged one, shows that a lighthouse has served this job before.
+        was_served_before = record is not None or is_journal_damaged
         record = record or JournalRecord(
             config.job_id, config.lighthouse, epoch=0, incarnation_limit=0
         )
@@ -138,17 +139,17 @@ class JobState:
         # A quorum id is (epoch, seq). Each start of the lighthouse begins a new epoch.
         self.epoch = record.epoch + 1
         self.seq = 0
-        # This is the highest id ever issued.
+        # This is the highest quorum id ever issued.
         self.newest = record.newest
-        # The highest id in the loaded record, or in any Hello since. Unlike `newest`, this does not
-        # grow when the lighthouse issues an id.
+        # The highest quorum id in the loaded record, or in any Hello since. Unlike `newest`, this
+        # does not grow when the lighthouse issues an id.
         self.highest_id_seen = record.newest
         self.rounds_opened = 0
         self.history = record.history
         self.current: Quorum | None = record.current
         # These proposals were sent, and the members may still adopt any of them.
         self.proposals: dict[QuorumId, Quorum] = {q.id: q for q in record.proposals}
-        # The proposal that the current members were sent last. A change of quorum resets it.
+        # The most recent proposal. It becomes None when the current quorum changes.
         self.latest_proposal = next(reversed(self.proposals.values())) if self.proposals else None
         # The current quorum is the first of its history.
         self.is_founding = record.is_founding
@@ -158,13 +159,13 @@ class JobState:
         # The members that have not connected since this lighthouse began, each with its deadline.
         self.return_deadlines: dict[MemberId, float] = {}
         self._journaled_workers = dict(record.workers)
-        self.incarnation_limit = record.incarnation_limit
+        self.incarnation_limit = record.incarnation_limit  # the highest one that is reserved
         self.gaps: tuple[Gap, ...] = record.gaps  # the ranges of skipped quorum ids
-        if may_be_old:
+        if was_served_before:
             self._skip_ids_that_may_be_used(record)
         self._last_incarnation = self.incarnation_limit  # any up to the limit may be in use
         if self.ended:
-            # An ended job's state is obsolete. Records of earlier releases lack `closed` to say so.
+            # An ended job's state is obsolete. A record of an earlier release does not say so.
             self.mark_obsolete(self.issued)
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
@@ -172,13 +173,14 @@ class JobState:
         self.suspects: dict[MemberId, Cause] = {}
         # For each replica_id, this is the highest incarnation that was evicted.
         self.evicted: dict[str, int] = {}
-        # These members were suspected for lack of progress. Their links still answer, so an answer
-        # does not clear them. An entry outlasts the eviction, to tell the process why.
+        # These members were suspected for lack of progress. Their link threads still answer, so an
+        # answer does not clear the suspicion. An entry stays after the member's eviction, so that
+        # the lighthouse can tell the process the cause.
         self.stuck: dict[MemberId, Cause] = BoundedDict(STUCK_KEPT_MAX)
         self.leaving = OrderedSet(m for m in record.leaving if self.is_current(m))
         # The value says whether the member held the state when it said Goodbye.
         self.departed: dict[MemberId, bool] = {}
-        # fencing.py deals with these members, and then empties this dict.
+        # fencing.py may have agents kill these members, and then empties this dict.
         self.left_out: dict[MemberId, Cause] = {}
         # A phrase for logs about the last Grant: "others went on after 40 ms, 0 steps lost".
         self.how_others_went_on = ""
@@ -191,8 +193,8 @@ class JobState:
     def _skip_ids_that_may_be_used(self, record: JournalRecord) -> None:
         """Skip the epochs and incarnations that may have been issued since this record was written.
 
-        If the record is an old copy, nobody knows how many ids were issued after it. So the new ids
-        begin above `ids_above`, which grows with the wall clock.
+        Any record may be an old copy that somebody has restored, and nobody knows how many ids were
+        issued after it. So the new ids begin above `ids_above`: the seconds since a fixed date.
         """
         ids_above = self.config.ids_above
         self.epoch = max(self.epoch, ids_above + 1)
@@ -357,16 +359,21 @@ class JobState:
         self.leaving.clear()
 
     def adopt_branch(self, quorum: Quorum, branch: Branch) -> None:
-        """Replace the record's quorums by the strangers' `quorum`, the last one of `branch`."""
+        """Make the strangers' `quorum` the current one, and forget the record's own quorums.
+
+        `branch` led to the strangers' state, and ends with `quorum`.
+        """
         self.forget_quorums()
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # Take over the branch's ids first, so that `begin_epoch` notes the gap that follows them.
+        # `begin_epoch` notes the ids from `newest` to the new epoch as skipped. So `newest` must be
+        # the branch's newest id during that call.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
-        # Seq 0 is above every id of an earlier epoch, and below the first id of the new epoch.
+        # From now on, `newest` must be above every id of an earlier epoch, but below the next id to
+        # be issued. An epoch's first id has seq 1, so seq 0 is in between.
         self.newest = QuorumId(self.epoch, 0)
         self.highest_id_seen = self.newest
         self.ended = False
@@ -376,7 +383,7 @@ class JobState:
         self.stuck.clear()
         hellos = [stranger.hello for stranger in self.strangers.values()]
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
-        # A group stays missed only if its state is known to be on some other branch.
+        # Stop waiting for each missed group whose branch is unknown, or is part of the adopted one.
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
             missed_branch = stranger.branch if stranger is not None else missed.branch

@@ -1,8 +1,10 @@
 """Corrects the lighthouse's record when a Hello knows more (rule G11 of docs/protocol.md).
 
-The *record* is what the journal keeps of a job. After a restart it may be an old copy, or lost. A
-process then names quorums that the record has never issued. strangers.py calls these functions for
-each Hello that it judges.
+The *record* is what the journal keeps of a job. When the lighthouse restarts, the record may be an
+old copy, or lost. A process may then say Hello with a quorum that the record lacks. strangers.py
+calls these functions for each Hello that it judges.
+
+`state` is always the lighthouse's JobState. A process's state is its training state: the weights.
 
 Each record has an id. `state.lighthouse` is the id of this record, and `hello.lighthouse` is the id
 of the record under which the process was last welcomed.
@@ -21,12 +23,14 @@ from everstep.core.types import FailureRound, QuorumId
 def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
     """Return whether this process proves that the job has moved past the record's quorums.
 
-    `branch` is that of the process's state, or None if it has none.
+    `branch` led to the process's training state. It is None if the process has no such state.
 
     Suppose that the record ends with quorum 5, and the process is in quorum 7, which descends from
-    5. Then the record is an old copy. But if the lighthouse has already formed a new quorum from
-    the old record, quorum 7 does not descend from that one. The record then stays, and the two
-    states are rivals.
+    5. Then the record is an old copy, and the result is True.
+
+    The exception is a process that connects late, when the lighthouse has already replaced quorum 5
+    by a new quorum. Quorum 7 does not descend from the new quorum, so the result is False. The job
+    then has two training states, and the operator chooses between them (rivals.py).
     """
     served = state.served
     if served is None or hello.lighthouse != state.lighthouse:
@@ -42,10 +46,11 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
 
 def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
     """Return whether the process names an unknown quorum that descends from the current one."""
+    # This is the id of the newest quorum that the process has heard of.
     newest = hello.report.newest
     if newest is None or not _names_unknown_quorum(state, hello):
         return False
-    # `has_passed` compares only quorum ids, so the history needs no name.
+    # `has_passed` says whether a branch includes a quorum id. It ignores the history's name.
     heard_of = Branch(lighthouse=hello.lighthouse, history="", newest=newest, gaps=hello.gaps)
     return heard_of.has_passed(served.newest)
 
@@ -66,17 +71,21 @@ def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
 
 
 def _names_unknown_quorum(state: JobState, hello: Hello) -> bool:
-    """Return whether the process names a quorum that the record and earlier Hellos did not."""
+    """Return whether the newest quorum that the process has heard of is news to the lighthouse."""
     newest = hello.report.newest
     if newest is None or state.has_issued(hello.lighthouse, newest):
         return False
+    # A quorum of another record is always news. A quorum of this record is news only if its id is
+    # above every id that the lighthouse has read in the journal, or in an earlier Hello.
     return hello.lighthouse != state.lighthouse or newest > state.highest_id_seen
 
 
 def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
-    """Wait for the peers of a process without state, if the record lacks its last quorum.
+    """Mark the peers of a process as missed, if the process names an unknown quorum.
 
-    Those peers may still hold the state of that quorum.
+    The process itself has no training state. But `hello.peers` names members of that quorum, which
+    may still hold the state. Nobody is marked if the operator has given the state up, or if a
+    connected member holds the current quorum's state (`has_holder`).
     """
     if not _names_unknown_quorum(state, hello) or state.is_state_given_up or state.has_holder():
         return []
@@ -88,18 +97,21 @@ def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
 def advance_ids_past(state: JobState, hello: Hello) -> None:
     """Begin a later epoch if needed, so that the next ids exceed all that the process knows.
 
-    The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number.
+    The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number. The
+    lighthouse issues ids of `state.epoch`, so a later epoch gives higher ids.
     """
     newest = hello.report.newest or QuorumId(0, 0)
     if hello.lighthouse == state.lighthouse:
         state.highest_id_seen = max(state.highest_id_seen, newest)
-        # An id from our own record needs a later epoch only if we have not reached that id yet.
+        # The process's ids come from this record. They may go up to the ids issued so far.
         quorum_limit = QuorumId(state.epoch, state.seq)
         round_limit = FailureRound(state.epoch, state.rounds_opened)
     else:
-        # An id from another record needs a later epoch unless it was issued before our epoch.
+        # The process's ids come from another record, so they could collide with any id of the
+        # present epoch. They must all be of earlier epochs.
         quorum_limit = QuorumId(state.epoch, 0)
         round_limit = FailureRound(state.epoch, 0)
+    # An id beyond its limit forces a later epoch.
     if newest > quorum_limit or hello.round > round_limit:
         state.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
 
