@@ -12,17 +12,17 @@ from collections.abc import Callable
 from everstep.core.hangs.learning import INTERVALS_MIN, WARM_UP, Peak
 from everstep.core.hangs.limits import Observed
 
-# `Track.note` asks to be called again after this time (60 s), even if no long interval comes. The
-# longest interval fades only in that call.
+# A Track lets its longest interval fade only when it is told of a new interval. So it asks to be
+# told of one after this time (60 s), even if all intervals are short.
 WINDOW_NS = 60_000_000_000
-# Every interval is longer than this threshold, so `note` is called for the very next one.
+# A Track returns this as its threshold when it must be told of the next interval, however short.
 NO_THRESHOLD = -1
 
-# A callback that writes three values into the memory shared with the agent: the count, the longest
-# interval, and whether to mark this process's warm-up as finished. Once set, the mark stays. The
-# agent cannot tell the end of the warm-up from the count, since `Track.seed` may load the count of
-# an earlier process.
+# A callback that writes into the memory shared with the agent. Its arguments are the count, the
+# longest interval, and whether to set the warm mark.
 Publish = Callable[[int, int, bool], None]
+# The *warm mark* tells the agent that this process has finished its warm-up. Once set, the mark
+# stays. A count above 0 would not prove the same, since it may come from an earlier process.
 _SET_WARM_MARK = True
 _LEAVE_WARM_MARK_UNCHANGED = False
 
@@ -39,19 +39,23 @@ class Track:
 
     def __init__(self, publish: Publish) -> None:
         self._publish = publish
-        # The number of intervals that earlier processes have seen.
+        # The count that `seed` has loaded from an earlier process.
         self._seeded_count = 0
-        # That number, plus the intervals of this process after its warm-up.
+        # The seeded count, plus the intervals of this process after its warm-up.
         self._count = 0
+        # A Peak keeps the longest interval, in seconds, and lets it fade.
         self._peak = Peak()
-        # The length of that peak when it was last published.
+        # The longest interval as it was most recently published.
         self._longest_ns = 0
-        # The longest interval of the warm-up. `observed` reports it while there is no other, so
-        # that a script can calculate its own timeouts early (monitor/client.py).
+        # The longest interval of the warm-up. It is never published. It serves a script that
+        # calculates its own timeouts before the warm-up is over (monitor/client.py).
         self._warm_up_ns = 0
 
     def note(self, number: int, duration_ns: int, now: int) -> tuple[int, int]:
-        """Record the `number`th interval, from 1 on. Return the new threshold and refresh time."""
+        """Record an interval, and return the new threshold and refresh time.
+
+        The caller numbers all its intervals from 1 on, including those that it does not note.
+        """
         if number <= WARM_UP:
             self._warm_up_ns = max(self._warm_up_ns, duration_ns)
             return NO_THRESHOLD, 0

@@ -2,6 +2,9 @@
 
 A group is *missed* if it may hold the job's state but is not connected. The groups' logs,
 `everstep status`, `everstep why` and the web page all show the sentences that are built here.
+
+In the prose, "state" is the training state, such as the weights. The argument `state` is a
+JobState: what the lighthouse knows of the job.
 """
 
 from collections.abc import Sequence
@@ -27,10 +30,11 @@ class Rival(msgspec.Struct, frozen=True):
 
 
 def awaited_groups(state: JobState, now: float) -> dict[str, float]:
-    """Return the groups that the job waits for because they may hold its state, and since when."""
+    """Return the missed groups that the job waits for, each with the time since it is missed."""
     if state.current is None:
-        # There is no quorum. `state.missed` also lists the strangers. But a stranger repeats its
-        # Hello as long as it lives, so it counts as missed only once it has fallen silent.
+        # There is no quorum. `state.missed` lists the groups that may hold state, even connected
+        # ones: the strangers. A living stranger keeps repeating its Hello. So a stranger counts as
+        # missed here only once it has fallen silent.
         missed = {name: entry.since for name, entry in state.missed.items()}
         for name, stranger in state.strangers.items():
             if stranger.is_here(now):
@@ -49,30 +53,34 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
         # The member has answered the round, waits to join without state, or is proven dead.
         if member in reports or member in state.joiners or cause in KNOWN_DEAD:
             continue
-        if _has_started_anew(state, member):
+        if _has_newer_joiner(state, member):
             continue
-        # `unanswered` lists the members that the round still waits for. A suspect is not among
-        # them, unless all members have fallen silent together.
-        is_awaited = member in state.round.unanswered
-        # Once a member with the state has answered, only an awaited member can be missed.
-        if has_holder_answered and not is_awaited:
+        # `unanswered` lists the members whose answers the round still needs. Suspects are normally
+        # taken off that list.
+        is_answer_needed = member in state.round.unanswered
+        # Skip a member from which the job needs nothing: another member has the state, and the
+        # round can be decided without this one.
+        if has_holder_answered and not is_answer_needed:
             continue
-        # The member is missed in two cases. It has not connected since the lighthouse began (it has
-        # a return deadline). Or it is a suspect, and all others have answered the round.
-        if member in state.return_deadlines or (cause is not None and not state.round.unanswered):
+        # A member has a return deadline until it first connects to this lighthouse.
+        has_never_connected = member in state.return_deadlines
+        is_suspect = cause is not None
+        # A suspect counts as missed only once the round has all the answers that it needs.
+        if has_never_connected or (is_suspect and not state.round.unanswered):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
-            # A stuck member still sends heartbeats. For such a member, use the round's opening.
+            # A suspect whose training hangs still sends heartbeats, so its `heard_at` is recent.
+            # It counts as missed since the round opened.
             missed[member.replica_id] = min(heard_at, state.round.opened_at)
     return missed
 
 
-def _has_started_anew(state: JobState, member: MemberId) -> bool:
+def _has_newer_joiner(state: JobState, member: MemberId) -> bool:
     """Return whether a newer process of the member's group waits to join.
 
-    It is not enough that the newer process is connected. Suppose it falls silent: its link stays
-    open, but it stops being a joiner. founding.py accepts only a joiner as proof that the old
-    member is dead, so the job keeps waiting, and the group must be shown as missed.
+    founding.py takes such a joiner as proof that the old member is dead. A newer process that is
+    connected but has fallen silent is no longer a joiner. The job then keeps waiting for the old
+    member, so the group must be shown as missed.
     """
     if not state.roster.is_replaced(member):
         return False
@@ -91,8 +99,9 @@ def has_just_begun(state: JobState, now: float) -> bool:
             # The lighthouse cannot tell which groups hold the state, as after a damaged journal. So
             # it waits even if no group is missed by name.
             return True
-        # A successor follows an earlier lighthouse of the same job. Its epoch is above 1, since
-        # each start raises the epoch. If the journal is lost, strangers are the only sign.
+        # This lighthouse is a successor if an earlier one has served the job. Normally the epoch
+        # shows that: it begins at 1, and each restart raises it. If the journal is lost, the only
+        # sign is that groups arrive with state, as strangers.
         is_successor = state.epoch > 1 or bool(state.strangers)
         return is_successor and bool(awaited_groups(state, now))
     # There is a quorum. A member has a return deadline until it connects to this lighthouse.
@@ -156,8 +165,9 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
 
 def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
-    # `groups` is empty if every member that holds this state shares its name with a stranger.
-    # `everstep keep NAME` would then pick the stranger's state, so no command is offered.
+    # A member and a stranger may have the same group name. `everstep keep NAME` then picks the
+    # stranger's state, so rivals.py omits that name from the `groups` of the members' state. If no
+    # name is left, there is no command to offer.
     if not rival.groups:
         return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"

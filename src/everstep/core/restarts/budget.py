@@ -2,6 +2,15 @@
 
 A *start* is one life of a group's workers. To *give up* a group is to restart it no more.
 RestartBudget is for `--max-restarts N`, and AutomaticBudget is for `--max-restarts auto`.
+
+Both budgets ask two separate questions about a failed start:
+
+- Did it make *progress*? It did if it ran for long (`progress_s`), or if one of its processes
+  committed STEPS_OF_PROGRESS steps through Everstep.
+- Was it *futile*? Roughly, it was if it got no further than before. Each budget has its own rule.
+
+A start can be both. Suppose that each start resumes at step 100, and fails on a bad batch at step
+150. Each makes progress with its 50 steps, but all except the first are futile.
 """
 
 import dataclasses
@@ -32,8 +41,7 @@ class BudgetPolicy:
     quick_s: float = 10.0
     # A start that runs for this long has made progress, whatever its steps.
     progress_s: float = 3600.0
-    # A group is given up after this many starts in a row that did not get beyond the step at which
-    # an earlier start ended. 0 sets no limit.
+    # A group is given up after this many futile starts in a row. 0 sets no limit.
     no_progress_max: int = 0
 
     @property
@@ -57,13 +65,11 @@ class RestartBudget:
 
     A group is given up when it reaches either of two limits.
 
-    `max_restarts` limits the restarts since a start last made progress. A start has made progress
-    if it ran for `progress_s`, or if one of its processes committed STEPS_OF_PROGRESS steps through
-    Everstep. Progress resets the count for all groups of the node.
+    `max_restarts` limits the number of restarts. A start that makes progress resets that count for
+    all groups of the node.
 
-    `no_progress_max` limits the starts in a row that fail without passing the furthest step of an
-    earlier start. Suppose that each start resumes at step 100, and fails on a bad batch at step
-    150. Its 50 steps reset the first limit every time, so only the second one ends the loop.
+    `no_progress_max` limits a group's futile starts in a row. Here a start is futile if it fails
+    without passing the furthest step of the group's earlier starts.
 
     The first restart is immediate. If several starts in a row fail within `quick_s`, restarts back
     off exponentially, however large the budget is: a broken node must not spin.
@@ -76,7 +82,7 @@ class RestartBudget:
         # How many of each group's restarts came before the last progress, and no longer count.
         self._forgiven_restarts: dict[str, int] = {}
         self._furthest_step: dict[str, int] = {}
-        # For each group, the number of starts in a row that did not pass its furthest step.
+        # For each group, the number of futile starts in a row.
         self._futile_starts: dict[str, int] = {}
         # For each group that has made no step yet, the exception that ended its last start.
         self._last_exception: dict[str, str] = {}
@@ -144,7 +150,7 @@ class RestartBudget:
         return f"restart {self.used} of {self._policy.max_restarts}"
 
     def _check_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
-        """Count a failed start. Return a refusal at the limit `no_progress_max`, and else None."""
+        """Count this start if it was futile. Return a refusal at `no_progress_max`, else None."""
         furthest_step = self._furthest_step.get(group, 0)
         if reached > furthest_step:
             self._furthest_step[group] = reached
@@ -177,32 +183,30 @@ class RestartBudget:
 class _Failures:
     """What an automatic budget remembers of the failed starts of one group."""
 
-    # The last step that the group has committed, in the latest start that committed any.
+    # The step that the group's most recent start reached. A start without steps leaves it as it is.
     reached: int = 0
     # The number of failures in the current series. The pause grows with it. A new series begins
-    # with the failure of a start that ran for `progress_s`, or committed STEPS_OF_PROGRESS steps.
+    # with the failure of a start that has made progress.
     in_series: int = 0
-    # The number of starts in a row after which the job had made no progress, as AutomaticBudget
-    # defines it. At `no_progress_max`, the group is given up.
+    # The number of futile starts in a row.
     futile_starts: int = 0
     # The latest start has committed a step.
     has_made_steps: bool = False
 
 
 class AutomaticBudget(RestartBudget):
-    """`--max-restarts auto`: a group starts again as long as the job makes progress.
+    """`--max-restarts auto`: a group starts again as long as the job gets further.
 
-    A failed start counts as progress of the job in any of three cases:
+    A group is given up after `no_progress_max` futile starts in a row. Here every failed start is
+    futile, except in three cases:
 
     - It reached a later step than the start before it.
     - It committed no step at all, but other groups train on (`job_goes_on`).
     - It committed no step at all, but ran for `progress_s`.
 
-    After `no_progress_max` starts in a row without progress, the group is given up.
-
     The first restart is immediate. Later ones follow a pause that doubles up to half an hour: the
-    node may be broken, and may be repaired. The pauses begin again from zero after a start that ran
-    for `progress_s`, or committed STEPS_OF_PROGRESS steps.
+    node may be broken, and may be repaired. The pauses begin again from zero after a start that has
+    made progress.
     """
 
     def __init__(self, policy: BudgetPolicy) -> None:
@@ -215,11 +219,11 @@ class AutomaticBudget(RestartBudget):
         del raised
         policy = self._policy
         failures = self._failures.setdefault(group, _Failures())
-        # A script without a Manager counts no steps. So a start without steps counts as progress if
-        # it has run for long.
+        # A script without a Manager counts no steps. So a start without steps is judged by how long
+        # it has run.
         has_run_long = ran_s >= policy.progress_s
-        has_made_progress = (reached > failures.reached) if steps else has_run_long
-        failures.futile_starts = 0 if has_made_progress else failures.futile_starts + 1
+        has_got_further = (reached > failures.reached) if steps else has_run_long
+        failures.futile_starts = 0 if has_got_further else failures.futile_starts + 1
         failures.has_made_steps = steps > 0
         failures.reached = reached or failures.reached
         if policy.gives_up_after(failures.futile_starts):
@@ -240,7 +244,11 @@ class AutomaticBudget(RestartBudget):
         self._failures.pop(group, None)
 
     def job_goes_on(self) -> None:
-        """Count the job's progress for each group whose latest start has committed no step."""
+        """Note that other groups have trained on after a failure.
+
+        A start that failed before its first step is then not futile. So reset the count of each
+        group whose most recent start failed that way.
+        """
         for failures in self._failures.values():
             if not failures.has_made_steps:
                 failures.futile_starts = 0
