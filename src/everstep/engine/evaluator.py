@@ -2,6 +2,9 @@
 
 The groups exchange no message to agree on these. Each derives them from the last committed step,
 which the Engine reports here. evaluation.py then shares the batches out and adds the results up.
+
+The groups that made that step each evaluate a share of the batches. A group that only ran along in
+the step is a *listener*: it gets no share, and only receives the result.
 """
 
 from collections.abc import Callable, Iterable
@@ -36,12 +39,11 @@ class Evaluator:
         self.has_replaced_buffers = False
         # Together with the step, this gives each evaluation its name.
         self._calls_since_step = 0
-        # The groups that ran along in the last committed step. They only receive the result.
         self._listeners: tuple[MemberId, ...] = ()
         # The last committed step that this group took part in.
         self._last_step_taken_part_in: int | None = None
-        # How often this group, while running along, has given up waiting for the others to begin an
-        # evaluation. Each time doubles how long it waits in the next evaluation, up to a limit.
+        # A listener steps aside if the other groups do not begin the evaluation in time. This
+        # counts how often this group has done so. Its timeout doubles each time, up to a limit.
         self._times_stepped_aside = 0
 
     def step_committed(self, decision: StepResult) -> None:
@@ -67,16 +69,18 @@ class Evaluator:
     ) -> tuple[torch.Tensor, bool | None]:
         """Return the sum of `measure(batch)` over all batches, and `is_first_survivor`.
 
-        `is_first_survivor` says whether all members before this one were lost during the call. It
-        is None for a listener, and if no other group was given a share of the batches.
+        `is_first_survivor` says whether this group is the lowest-ranked one that has survived the
+        evaluation, which makes it the main group (main_rank.py). The value is None if this group is
+        a listener, or has shared the batches with no other group.
 
         `copies` connects the ranks of this group, if each holds the whole model. `known_step` is
-        the job's last committed step, as far as this group knows. With `runs_modules`, all groups
-        use the lowest-ranked group's module buffers in the call.
+        the job's last committed step, as far as this group knows. `runs_modules` says that
+        `measure` runs the script's modules. All groups then evaluate with the module buffers of the
+        lowest-ranked group.
         """
         siblings = None if copies is None else copies.siblings
-        # The others do not expect a group that has missed the last step and has joined again. Such
-        # a group passes no members and no listeners, and so evaluates all batches alone.
+        # If this group has missed the last committed step, the other groups do not expect it in the
+        # evaluation. With empty `members` and `listeners`, it then evaluates all batches alone.
         is_expected = self._last_step_taken_part_in == known_step
         members = self._main_rank.last_members if is_expected else ()
         listeners = self._listeners if is_expected else ()

@@ -1,11 +1,13 @@
 """Decides whether a step may begin at this place of the script's loop, or has to wait.
 
 A joiner's script starts at the top of its loop, so it must take over the state that the members
-have at the top of theirs. That also holds for a group that is *left out*: it has lost its place in
-the quorum, and must join again. So the gate holds a step back in two cases:
+have at the top of theirs. A group that is *left out* has lost its place in the quorum. It must join
+again, and it too may take over the state only at the top of its loop.
 
-- The group *awaits an entrance*. A transfer of state is due, and the script is about to reach an
-  entrance, a call at which an iteration begins (entrances.py). The step begins there.
+A transfer of state starts when a step begins. So the gate holds a step back in two cases:
+
+- The group *awaits an entrance*, a call at which an iteration begins (entrances.py). The group has
+  to send or receive the state, and its script is about to reach that call. The step begins there.
 - The group *sits out*. It was left out in the middle of an iteration. Until the iteration ends its
   script goes on, but nothing is reduced or voted on.
 
@@ -35,9 +37,9 @@ class StepGate:
         self._has_made_step = False
         # The line of the script's first `zero_grad()`, if that call came before the first step.
         self._top_of_loop: tuple[CodeType, int] | None = None
-        # The last vote has admitted joiners, who wait for the next step to begin.
+        # The latest vote has admitted joiners, who wait for the next step to begin.
         self._are_joiners_waiting = False
-        # This group lost its place in the quorum in the last step, and must join again.
+        # This group lost its place in the quorum in the latest step, and must join again.
         self._was_left_out = False
         # A forward pass or `zero_grad()` would have begun the step, but that was put off until the
         # script's next entrance.
@@ -46,7 +48,7 @@ class StepGate:
         self._steps_to_sit_out = 0
 
     def manager_starts(self) -> None:
-        """Forget a transfer that was due when the Manager last ended."""
+        """Forget any transfer that is still due from an earlier start of the Manager."""
         self._are_joiners_waiting = False
         self._was_left_out = False
         self.awaits_entrance = False
@@ -62,13 +64,13 @@ class StepGate:
 
     @property
     def does_transfer_follow_vote(self) -> bool:
-        """Whether the last vote has made a transfer of state due, from or to this group."""
+        """Whether the latest vote has made a transfer of state due, from or to this group."""
         return self._are_joiners_waiting or self._was_left_out
 
     def ends_iteration(self) -> bool:
         """Return whether the next step begins an iteration of the script's loop.
 
-        The entrances decide that if they can, and otherwise the order of the optimizers' turns.
+        If the entrances do not tell, the answer comes from the order in which the optimizers step.
         """
         by_entrances = self.entrances.ends_iteration()
         return self.turns.ends_iteration() if by_entrances is None else by_entrances
@@ -76,10 +78,10 @@ class StepGate:
     # ---- before a step begins
 
     def note_zero_grad(self, place: tuple[CodeType, int]) -> bool:
-        """Return whether a step may begin at this `zero_grad()`, which the line `place` has called.
+        """Return whether a step may begin at the `zero_grad()` in the script's line `place`.
 
-        Only one `zero_grad()` may begin a step: the one at the top of the loop. That is the line of
-        the script's first `zero_grad()`, provided that this call came before the first step.
+        Only the `zero_grad()` at the top of the loop may begin a step. The script's first
+        `zero_grad()` is taken to be that one, provided that it comes before the first step.
 
         Any other `zero_grad()` may be in the middle of an iteration. Suppose that a script calls
         `step()`, then `zero_grad()`, and then updates an average of the weights. If the next step
@@ -98,18 +100,20 @@ class StepGate:
         self.awaits_entrance = False
 
     def give_up_entrance(self) -> bool:
-        """Stop awaiting an entrance, since the script reduces or votes without having passed it.
+        """Stop awaiting an entrance, and return whether the caller must now begin the step.
 
-        Return True if the caller must now begin the step that was put off.
+        The Engine calls this when the script is about to reduce or vote. If the step is still put
+        off then, the expected entrance has not come.
         """
         if not self.awaits_entrance:
             return False
         self.awaits_entrance = False
-        if self._are_joiners_waiting and not self._was_left_out:
-            # This group only sends the state, and the step cannot be put off any longer.
+        only_sends_state = self._are_joiners_waiting and not self._was_left_out
+        if only_sends_state:
+            # The other members need this group in the step, so the step cannot wait any longer.
             return True
-        # This group must not take the state over in the middle of a pass. So it sits out at least
-        # this step.
+        # This group is left out, and has to receive the state. That must not happen in the middle
+        # of a pass, so the group sits out at least this step.
         if not self.sits_out:
             self._steps_to_sit_out = 1
         return False
@@ -134,7 +138,7 @@ class StepGate:
         self.turns.take(turn)
 
     def sit_step_out(self, known_step: int) -> StepResult:
-        """Count a step that this group sits out, and return the result that replaces its vote's."""
+        """Count a step that this group sits out, and return a result for it without a vote."""
         self._steps_to_sit_out -= 1
         return StepResult(
             committed=False, step=known_step, participants=0, why=_SITS_OUT, is_left_out=True

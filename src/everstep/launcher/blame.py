@@ -1,11 +1,11 @@
 """Tells from a worker's exception whether the script is to blame, and whether a restart may help.
 
 The exception comes from an error file, which torch's `@record` or any other program may have
-written. A DataLoader even passes on its worker's exception only as text. So this is the border at
-which the name of the type and the exception's own message become a typed value, `Blame`. The names
-of source files and their lines play no part.
+written. So the exception is known only as text. Besides, a DataLoader passes on the exceptions of
+its own processes only as text. The rules here search the name of the exception's type and its
+message, and yield a `Blame`. The names of source files and their lines play no part.
 
-In doubt a rule lets the group restart, since a needless restart costs less than an ended job.
+In doubt, the rules let the group restart, since a needless restart costs less than an ended job.
 """
 
 import dataclasses
@@ -13,7 +13,7 @@ import re
 from collections.abc import Sequence
 
 # These types point to a mistake in the script, its settings or its installation. Their subclasses
-# do not count: StorageFailed is a ConfigError, but may pass with a restart.
+# do not count: StorageFailed is a ConfigError, but a restart may cure it.
 MISTAKE_TYPES = frozenset(
     {
         "SyntaxError",
@@ -27,8 +27,8 @@ MISTAKE_TYPES = frozenset(
 )
 # `python -m` and lazy importers report a missing module with another type, but with these words.
 MISSING_MODULE = re.compile(r"\bNo module named\b")
-# The words count only this close to the start or the end of the text. The middle of a long message
-# may mention an optional module in passing.
+# MISSING_MODULE is searched only this close to the start and the end of the text, because the middle
+# of a long message may mention an optional module in passing.
 MISSING_MODULE_WITHIN_CHARS = 300
 
 # This matches the names of types that point to a peer, the lighthouse or the network. It is a
@@ -38,7 +38,7 @@ EXTERNAL_TYPE = re.compile(
     r"|(Name|Host|Address|DNS|Endpoint)Resol|Resolver|gaierror"
     r"|BrokenPipe|URLError|SSL\w*Error|IncompleteRead"
     r"|Dist\w*Error|GroupFailed|RecoveryFailed|StepInterrupted|OperationsDiffer|Node\w"
-    # The lighthouse has ended a stuck process, which may only have waited for a slow server.
+    # Hang means that the lighthouse has ended a stuck process. The cause may be a slow server.
     r"|^Hang$",
     re.IGNORECASE,
 )
@@ -72,8 +72,10 @@ class Blame:
 def blame_for(printed: str, related_types: Sequence[str]) -> Blame:
     """Judge an exception that Python has printed as `printed`, such as "ValueError: bad record".
 
-    After `sys.exit("no data")` that is only the message. `related_types` has the names of the
-    exception's classes and those of its causes, if monitor/error_file.py has recorded them.
+    `printed` may lack the type: for `sys.exit("no data")` it is just "no data".
+
+    `related_types` names the classes of the exception and of its causes, with their base classes.
+    It is empty unless monitor/error_file.py has written the error file.
     """
     found = PRINTED_TYPE.match(printed)
     type_name = found["name"] if found else ""

@@ -20,7 +20,8 @@ from everstep.core.types import Quorum
 def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
     """Return the branch whose last quorum can be adopted now, or None and the reason.
 
-    The caller has just noted a stranger, and has found no rivals (rivals.py).
+    There is at least one stranger. The caller has checked that there are no rival states between
+    which the operator must choose (rivals.py).
     """
     strangers = list(state.strangers.values())
     if state.served is not None:
@@ -38,19 +39,21 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
     )
     if quorum is None:
         return None, _explain_wait(state, now, members_unheard)
-    # A majority is not enough: one absent member may have gone on alone, and hold a newer state.
+    # Wait for every member of the quorum, and not just for a majority. One absent member may have
+    # trained on alone, and hold a newer state.
     absent = _first_absent_group(state, quorum, now)
     if absent is not None:
         state.note_missed(absent, now, branch)
         return None, _explain_wait(state, now, members_unheard)
-    came_at = min(stranger.came_at for stranger in strangers)
+    first_came_at = min(stranger.came_at for stranger in strangers)
     is_in_record = state.has_issued(branch.lighthouse, branch.newest)
-    # With an intact record, the risk is a newer checkpoint. Other groups may have trained on
-    # without the strangers, saved, and then died. Their checkpoint would make the strangers' state
-    # obsolete. A restarted group would bring it as a joiner, so wait a while if none is here yet.
-    if is_in_record and not state.joiners and now < came_at + state.config.join_timeout_s:
+    # If the record knows the strangers' quorum, a checkpoint may be newer than their state. Suppose
+    # that other groups trained on without the strangers, saved a checkpoint, and died. Those groups
+    # restart, connect as joiners, and report the checkpoint. So wait a while for a first joiner.
+    if is_in_record and not state.joiners and now < first_came_at + state.config.join_timeout_s:
         return None, "the lighthouse waits, as a restarted group may bring a later checkpoint"
-    # With a lost record, the risk is a newer state in a living group that has not connected yet.
+    # If the record does not know the strangers' quorum, it may lack later quorums too. A member of
+    # such a later quorum may still connect, with a newer state.
     if not is_in_record and _may_newer_state_come(state, quorum, now):
         reason = "the lighthouse has lost its record; a group with newer state may yet connect"
         return None, reason
@@ -85,11 +88,16 @@ def _explain_wait(state: JobState, now: float, general_reason: str) -> str:
 def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:
     """Return whether a group outside this quorum may still connect with a newer state.
 
-    Suppose that A and B train, and B is cut off. A goes on, C joins it, and then A dies and the
-    record is lost. B connects with the quorum of A and B, and cannot know that C has a newer
-    state. A restarts without state, so it counts as gone, and `_first_absent_group` finds nobody
-    to wait for. So unless every member of the quorum is here with its state, groups like C get
-    the usual `return_timeout_s` to connect.
+    This matters if the lighthouse has lost its record's quorums. For example:
+
+    1. Groups A and B train together, until B is cut off. A trains on, and group C joins A.
+    2. A dies, and the lighthouse restarts without its quorums. Only C holds the newest state.
+    3. B connects as a stranger, and reports the quorum of A and B. B has never heard of C.
+    4. A restarts and connects without state. Now no member of B's quorum is left to wait for.
+
+    To give a group like C time to connect, the lighthouse waits until `returns_due_at`, which is
+    `return_timeout_s` after its start. The exception is a quorum whose members have all come as
+    strangers: none of them has gone on to a later quorum, so the lighthouse need not wait.
     """
     if not state.has_lost_quorums or now >= state.returns_due_at:
         return False
@@ -104,7 +112,10 @@ def _are_all_members_overdue(state: JobState, now: float) -> bool:
 
 
 def _first_absent_group(state: JobState, quorum: Quorum, now: float) -> str | None:
-    """Return the quorum's first group that is neither here as a stranger nor gone for certain."""
+    """Return the first group of the quorum that the lighthouse must still wait for, or None.
+
+    It waits until a group is here as a stranger, or is *gone*: known to hold no state any more.
+    """
     for member in quorum.member_ids:
         stranger = state.strangers.get(member.replica_id)
         is_here = stranger is not None and stranger.is_here(now)
@@ -122,8 +133,8 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
     members = [*quorum.member_ids, *(hello.report.member for hello in hellos)]
     state.raise_incarnations(max(member.incarnation for member in members))
     out: list[Effect] = []
-    # The lost part of the record may have given the joiners' incarnations to other processes.
-    # Evicting the joiners gives them new ones.
+    # The record may have lost track of incarnations that were already in use. A waiting joiner may
+    # then have the same incarnation as another process. Evicting a joiner gives it a new one.
     for joiner in state.joiners:
         out += evict_without_event(state, joiner, "the lighthouse takes over a running job")
     out += old_record.close_links(state, "the lighthouse takes over a running job: say Hello again")
@@ -136,6 +147,7 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
         state.expect_back(member, now + timeout_s)
     fields = {"quorum": str(quorum.id), "members": len(quorum.members), "epoch": state.epoch}
     taken_over = Log("job taken over", {**fields, "history": state.history})
-    # An eviction may have built a record too. That older record must not replace the new one.
+    # The evictions above may have put a Persist into `out`, with the record from before the
+    # adoption. Leave that Persist out, or it would overwrite the new record in the journal.
     notices = [effect for effect in out if not isinstance(effect, Persist)]
     return [state.persist(), *notices, taken_over]
