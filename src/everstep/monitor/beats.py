@@ -10,11 +10,12 @@ back to a private page, so that its activity cannot hide a hang of its parent.
 A heartbeat, or the start or end of a section, is a write of one 64-bit word. That is atomic, and so
 needs no lock.
 
-If a signal handler raises in the middle of a method here, the page and this process's fields could
-be left half updated. CPython runs handlers only at calls and in loops. So the methods that run in
-every step call the clock first, and then change the page and their own fields by plain assignments.
-Only occasionally do they make another call, to record an interval from which the agent learns its
-limits (track.py).
+A signal handler that raises must not leave a heartbeat, or a section's start or end, half recorded.
+CPython runs signal handlers only at calls and in loops. These three operations therefore make their
+call to the clock first, and then record the time by plain assignments, where no handler can run.
+
+The agent learns its timeouts from past *intervals*, such as the time between two heartbeats. Now
+and then one of the three operations makes a second call, to pass an interval on (track.py).
 """
 
 import functools
@@ -43,8 +44,8 @@ from everstep.settings.worker_environment import monitor_paths
 # Once NAMES_MAX rows are in use, a thread's further sections share one row, which has this name.
 UNWATCHED = "<not watched>"
 MAIN_THREAD = 0
-# The agent reads all rows but the last, which is a dummy for writes that it must not see. The first
-# NAMES_MAX rows are for named sections, and the remaining visible ones are the UNWATCHED rows.
+# The page has NAMES_MAX rows for named sections, then a few UNWATCHED rows, and finally one dummy
+# row for writes that the agent must not see. All rows but the dummy are visible to the agent.
 _VISIBLE_ROWS = ROWS_MAX - 1
 
 _log = logging.getLogger("everstep.monitor")
@@ -89,8 +90,9 @@ class Beats:
         self._last_beat_at = 0
         # This starts at -1, since the first heartbeat completes no interval.
         self._beat_intervals = -1
-        # For speed, the Track is told of an interval only if it exceeds `_threshold_ns`, or ends
-        # after the time `_refresh_at` (in ns). `Track.note` returns the next values of both.
+        # For speed, `_between_beats` is told of an interval only if the interval is longer than
+        # `_threshold_ns`, or ends after the time `_refresh_at` (in ns). Each time it is told, it
+        # returns new values for these two fields.
         self._threshold_ns = NO_THRESHOLD
         self._refresh_at = 0
         os.register_at_fork(after_in_child=self._leave_page_after_fork)
@@ -184,8 +186,8 @@ class Beats:
         """Return the open sections of all threads."""
         rows = list(self._rows)
         sections = list(rows)
-        # The rows after the first NAMES_MAX are the UNWATCHED rows. Each stands for several
-        # sections, which only its thread knows.
+        # The rows after the first NAMES_MAX are the UNWATCHED rows. Each is shared by several
+        # sections of one thread, which are listed in `thread.unwatched`.
         for shared_row in rows[NAMES_MAX:]:
             sections += list(shared_row.thread.unwatched)
         return [section for section in sections if section.is_open]
@@ -195,11 +197,11 @@ class Beats:
     def rebind(self, words: Words) -> None:
         """Switch to the page `words`, and copy the content of the old page into it."""
         with self._lock:
-            # The two slices leave out the words that others have written into the new page: the
-            # magic number, the pid of its owner, and the words of step_hook.py.
+            # Some words of the new page must keep their values: the magic number, the owner's pid,
+            # the words of step_hook.py, and the agent's safety factor. These two slices leave out
+            # all of them but the safety factor, which is saved here and put back after the copy.
             header_between_pid_and_steps = slice(page.W_PID + 1, page.W_STEP_PIPE)
             all_rows = slice(page.HEADER_WORDS, None)
-            # The agent's safety factor lies within the first slice, so it is saved and put back.
             agents_factor = words[page.W_SAFETY_FACTOR]
             for part in (header_between_pid_and_steps, all_rows):
                 words[part] = self.words[part]
@@ -263,10 +265,11 @@ class Beats:
         return publish
 
     def _note_beat(self, number: int, interval_ns: int, now: int) -> tuple[int, int]:
+        """Record the `number`th interval. Return the new `_threshold_ns` and `_refresh_at`."""
         if number == 0:
             # This is the first heartbeat, so there is no interval yet.
             self._run_first_use_hook()
-            # That may have switched to the agent's page, so the heartbeat is written again.
+            # The hook may have switched to the agent's page, so the heartbeat is written again.
             self.words[W_BEAT] = now
             return NO_THRESHOLD, 0
         return self._between_beats.note(number, interval_ns, now)
@@ -309,8 +312,8 @@ class Beats:
                 "name for it, without the step number"
             )
         if thread.unwatched_row_start is None:
-            # The default is the dummy row, which the agent ignores. The thread gets an UNWATCHED
-            # row instead if a row is free.
+            # This is the thread's first unwatched section, so the thread needs an UNWATCHED row. If
+            # none is free, it stays with the dummy row, which the agent ignores.
             thread.unwatched_row_start = page.DUMMY_ROW_START
             # The last row that the agent reads is reserved for the main thread, which trains.
             rows_max = _VISIBLE_ROWS if thread.number == MAIN_THREAD else _VISIBLE_ROWS - 1
@@ -322,7 +325,7 @@ class Beats:
     def _find_free_row(self, name: str, rows_max: int) -> int | None:
         """Return the index of a row for this name, or None if `rows_max` rows are in use.
 
-        A row that an ended thread had for the same name is reused.
+        If an ended thread has left a row with this name, that row is reused.
         """
         for number, row in enumerate(self._rows):
             if row.thread.has_ended and row.name == name:

@@ -1,4 +1,4 @@
-"""Which batches of a DistributedSampler are this rank's, from the DataLoader to their commit.
+"""Follows this rank's batches of a DistributedSampler, from the DataLoader to their commit.
 
 A *block* is the samples of one batch, given by their *positions* in the stream of all epochs. Each
 rank that draws samples has a *slot*, which says which blocks of a step it gets (sample_stream.py).
@@ -31,9 +31,9 @@ class RankBlocks:
         self, engine: Engine, progress: SamplerProgress, given_share: tuple[int, int] | None
     ) -> None:
         self._engine = engine
-        # The job's committed samples. This class only reads them.
+        # Which samples the job has committed. This class only reads `_progress`.
         self._progress = progress
-        # The sampler's argument `shard`.
+        # The sampler's argument `shard=(i, n)`, with which a script chooses this rank's `share`.
         self._given_share = given_share
 
         # For the step at hand: this rank's slot, the number of slots, and the number of blocks that
@@ -41,8 +41,8 @@ class RankBlocks:
         self._slot = 0
         self._slots = 1
         self._step_blocks = 1
-        # How many of the step's blocks this rank takes. With fewer blocks than slots it may be 0.
-        # The rank then still gets a batch, which does not count.
+        # How many of the step's blocks this rank takes. If a step has 2 blocks and 3 slots, this is
+        # 0 in the third slot. Such a rank still gets a batch, but its gradients do not count.
         self.local_blocks = 1
 
         # The blocks that the loader has been given, and whose batches it has not delivered yet.
@@ -51,23 +51,29 @@ class RankBlocks:
         self._stale_batches = 0
         # The blocks whose batches the script has been given, and which are not committed yet.
         self.used: list[list[int]] = []
-        # The number of blocks in `used` whose gradients have been reduced.
+        # How many blocks at the start of `used` have had their gradients reduced.
         self._reduced_blocks = 0
 
     # ---- this rank's part of a step
 
     @property
     def share(self) -> Share:
-        """This rank's share of its group's samples. Tensor parallel ranks all draw the same."""
+        """Which share of its group's samples this rank draws. Each share has a slot of its own.
+
+        Usually each rank has its own share: rank 1 of 4 draws `Share(number=1, total=4)`.
+        """
         if self._given_share is not None:
             return Share(*self._given_share)
         if self._engine.modules.share_batches:
+            # All ranks of the group need the same samples, as with tensor parallelism.
             return Share(number=0, total=1)
         return Share(*self._engine.group_place())
 
     def update_slot(self) -> None:
         """Work out this rank's slot and number of blocks from the members of the step at hand."""
         members, me = self._engine.members()
+        # The groups in the order of their slots: first those that made the latest committed step,
+        # even if they have died since, and then the new members.
         groups = slots_of(self._progress.contributors, members)
         if me not in groups:
             # This group has just been left out of the quorum. What it draws now will not count.
@@ -76,11 +82,10 @@ class RankBlocks:
         slot = groups.index(me) * share.total + share.number
         slots = len(groups) * share.total
         have_slots_changed = (slot, slots) != (self._slot, self._slots)
-        # When a GradScaler skips a step, `step_decided` is not called, so that step's reduced
-        # blocks are left over in `used`.
-        # - With the same slots, these blocks commit with the next step.
-        # - With changed slots they are drawn again. Otherwise this rank would be ahead of a member
-        #   that has just joined.
+        # Suppose that a GradScaler has skipped a step after the gradients were reduced. Then
+        # `step_decided` was not called, and the step's blocks are still in `used`. Normally they
+        # commit with the next step. But if the slots have changed, they must be drawn again: a rank
+        # that kept them would be ahead of a member that has just joined.
         if self._reduced_blocks and have_slots_changed:
             self.used.clear()
             self._reduced_blocks = 0
@@ -90,12 +95,13 @@ class RankBlocks:
         self.local_blocks = blocks_for_slot(slot, slots, self._step_blocks)
 
     def _draw(self, number: int) -> list[int]:
-        """Return the positions of this rank's batch `number`. This changes nothing.
+        """Return the block of this rank's batch `number`, without marking the block as drawn.
 
-        Batch 0 is its first in the step at hand. Higher numbers reach into the later steps.
+        The numbers begin at the step at hand. If this rank takes two batches in each step, then
+        batches 0 and 1 belong to the step at hand, and batches 2 and 3 to the next step.
         """
         step_blocks = self._progress.step_blocks(self._slots, self.share)
-        # With fewer blocks than slots, a slot without a block repeats another slot's batch.
+        # If the step has no block for this rank's slot, the rank repeats another slot's batch.
         slot = self._slot % step_blocks
         number_in_stream = block_number(number, slot, self._slots, step_blocks)
         return self._progress.stream.block(number_in_stream, self._progress.batch_size)
@@ -122,18 +128,20 @@ class RankBlocks:
             # Before the first step all groups are assumed to be there.
             slot = 0
             slots = self._engine.announced_groups * self.share.total
-        blocks = self._progress.usual_blocks(slots)
-        steps = self._progress.steps_left(epoch, self._progress.batch_size * blocks)
+        usual_blocks = self._progress.usual_blocks(slots)
+        steps = self._progress.steps_left(epoch, self._progress.batch_size * usual_blocks)
         if steps == 0:
             return 0
 
+        # With `global_batch_size`, a step in which a group has died commits too few blocks. The
+        # missing blocks are *owed*, and the epoch's remaining steps take *extra* blocks to make up
+        # for them. Owed and extra blocks are counted per rank: in groups of 4 ranks, an `extra` of
+        # 1 adds 4 blocks to a step.
         def batches_in_step(extra: int) -> int:
-            step_blocks = blocks + extra * self.share.total
+            step_blocks = usual_blocks + extra * self.share.total
             return max(1, blocks_for_slot(slot, slots, step_blocks))
 
-        # With `global_batch_size`, the blocks that a step lacked after a failure are *owed*, and
-        # the remaining steps make up for them. If 7 are owed for each rank of a group and 5 steps
-        # are left, every step takes 1 extra block for each rank, and 2 steps take one more.
+        # With 7 owed and 5 steps left, 3 smaller steps take 1 extra, and 2 larger steps take 2.
         extra, larger_steps = divmod(self._progress.owed_blocks_per_rank(self.share), steps)
         smaller_steps = steps - larger_steps
         return smaller_steps * batches_in_step(extra) + larger_steps * batches_in_step(extra + 1)
@@ -144,8 +152,8 @@ class RankBlocks:
         """Prepare for a new iterator of the loader, which has fetched nothing yet."""
         self._prefetched.clear()
         self._stale_batches = 0
-        # The script may have left its previous loop, as by `break`, with a batch that it did not
-        # train on. That batch is drawn again.
+        # The script may have left its previous loop by `break`, and still hold a batch. If it has
+        # not begun to train on that batch, forget the batch, so that it is drawn again.
         if not self._engine.has_begun_batch:
             self.used.clear()
         self._drop_reassigned()
@@ -158,10 +166,10 @@ class RankBlocks:
         is_beyond = self._is_beyond(number, epoch)
         if is_beyond and not self._prefetched:
             return None
-        # Suppose that this block is beyond the epoch's end, but earlier ones are still with the
-        # loader. One of their steps may abort, and the epoch then needs more batches. So the
-        # loader's iterator must not end yet. It gets the block, but `[]` is recorded for it, which
-        # makes `accept` drop the batch.
+        # A block beyond the epoch's end gets here while the loader still has earlier batches to
+        # deliver. Returning None would end the loader's iterator too soon: a step with one of those
+        # batches may abort, and the epoch then needs more batches. So the loader gets the block as
+        # a filler. `_prefetched` records a filler as `[]`, which makes `accept` drop its batch.
         self._prefetched.append([] if is_beyond else block)
         return block
 
@@ -185,19 +193,18 @@ class RankBlocks:
     def contribution(self) -> Contribution:
         """Return what this rank has drawn for the step at hand, which the other members are told.
 
-        The engine calls this when it reduces gradients. `draws` says how many of this rank's blocks
-        commit with the step.
+        The engine calls this when it reduces gradients. In the result, `draws` says how many of
+        this rank's blocks commit with the step. `weight` is this rank's weight in the average:
 
-        `weight` says how many times this rank's gradients count in the average. If the script loops
-        over `sampler.steps()`, a step may have several batches, and the weight is their number. In
-        a loop over `sampler.batches()` the weight is 1. If the step has no block for this rank's
-        slot, the weight is 0, and the gradients do not count.
+        - In a loop over `sampler.batches()` it is 1.
+        - In a loop over `sampler.steps()` it is the number of this rank's batches in the step.
+        - In either loop it is 0 if the step has no block for this rank's slot.
         """
         self._reduced_blocks = len(self.used)
         if not self.used:
-            # Nothing was drawn for this step. That is usual for a second optimizer, since the first
-            # one's step has committed the batch. The gradients come from that batch, so they count
-            # unless this slot had no block.
+            # Nothing was drawn for this step. That is usual if two optimizers step after one batch:
+            # the first optimizer's step commits the batch, and the second's finds `used` empty. The
+            # second's gradients still come from that batch, so they count if the slot had a block.
             return Contribution(weight=min(self.local_blocks, 1))
         if not self.local_blocks:
             # The step has no block for this slot. Its batch is a repeat of another's (`_draw`).
@@ -222,8 +229,9 @@ class RankBlocks:
         if is_left_out:
             self.used.clear()
         else:
-            # The reduced blocks have committed, or are drawn again after an abort. What was drawn
-            # since the last backward pass stays, and belongs to the next step.
+            # The step consisted of the reduced blocks. They leave `used` whether it has committed
+            # or aborted; after an abort they are drawn again. Any further blocks in `used` were
+            # drawn after the step's backward pass, and are meant for the next step.
             del self.used[: self._reduced_blocks]
         self._reduced_blocks = 0
         self._drop_reassigned()
@@ -236,7 +244,7 @@ class RankBlocks:
         self._drop_reassigned()
 
     def _drop_reassigned(self) -> None:
-        """Forget the blocks that the script holds, if they are no longer this rank's."""
+        """Empty `used`, unless it begins with this rank's first block of the step at hand."""
         if self.used:
             self.update_slot()
             if self.used[0] != self._draw(0):

@@ -22,8 +22,9 @@ from .records import Batch, Records, Step
 
 @dataclasses.dataclass(eq=False)
 class Commit:
-    """One step of the job, with the record of each worker that has made it."""
+    """One step of the job, which several workers make together."""
 
+    # The record that each of these workers has written of the step, in the order of time.
     steps: list[Step]
     parent: "Commit | None" = None
     children: list["Commit"] = dataclasses.field(default_factory=list)
@@ -32,8 +33,8 @@ class Commit:
     # How many batches the weights have learned from: one for each contributor to this commit and
     # to each of its ancestors.
     total_batches: int = 0
-    # True if none of its workers has simply trained on from its own last step. Each has just
-    # started, or has gone back to older weights, as after loading a checkpoint.
+    # True if every worker of this commit has just started, or has just gone back to older weights,
+    # as by loading a checkpoint. False if any of them has trained on from its own previous step.
     is_resumed: bool = False
     # True if it has resumed from weights that no commit has made, such as damaged ones.
     has_unknown_origin: bool = False
@@ -50,6 +51,7 @@ class Commit:
     @property
     def contributors(self) -> int:
         """How many workers gave gradients, including any that died before recording the step."""
+        # Each record says how many contributors its worker knew of.
         return max(len(self.steps), *(step.contributors for step in self.steps))
 
     def ancestry(self) -> Iterator["Commit"]:
@@ -62,8 +64,8 @@ class Commit:
 
 @dataclasses.dataclass
 class History:
-    # A *head* is a commit that was the job's newest at its time, even if it was lost later. They
-    # are in the order of time. In the picture above, their numbers are 1, 2, 3, 4, 3, 4, 5, 6.
+    # The *heads* are the commits that the job went on with, in the order of time. They include
+    # commits that were lost later. In the picture above, the heads are 1, 2, 3, 4, 3, 4, 5, 6.
     heads: list[Commit]
     # All other commits. Their workers had other weights than the rest of the job.
     diverged: list[Commit]
@@ -92,22 +94,25 @@ def _group_into_commits(steps: list[Step]) -> tuple[list[Commit], dict[int, Step
     """Group the steps into commits. Also map `id(step)` to the previous step of its process."""
     commits: list[Commit] = []
     newest_by_weights: dict[str, Commit] = {}
-    last_of_process: dict[tuple[str, int], Step] = {}
+    newest_of_process: dict[tuple[str, int], Step] = {}
     previous: dict[int, Step] = {}
     for step in steps:
         process = step.node, step.pid
-        if process in last_of_process:
-            previous[id(step)] = last_of_process[process]
-        last_of_process[process] = step
+        if process in newest_of_process:
+            previous[id(step)] = newest_of_process[process]
+        newest_of_process[process] = step
         # A worker that only runs along to catch up has no part in the commit.
         if not step.counts:
             continue
+        # `step.before` and `step.after` are the digests of the weights before and after the step.
         commit = newest_by_weights.get(step.after)
         is_first_of_process = id(step) not in previous
-        # Suppose the job falls back from step 4 to step 2, and trains deterministically. Its new
-        # step 3 then has the digest of the old one, but must become a new commit. There are two
-        # signs of that. Either a new process arrives at a commit that is not the newest, or the
-        # commit already has a step of this node and local rank.
+        # Normally the step joins `commit`, which has made the same weights. The exception is a
+        # *repetition*, which needs a commit of its own: the job has fallen back from step 4 to step
+        # 2, say, and its second step 3 makes exactly the weights of the first. Either sign shows a
+        # repetition:
+        # - This is the first step of a new process, and the job has already gone past `commit`.
+        # - `commit` already has a step from the same node and local rank.
         is_repetition = commit is not None and (
             (is_first_of_process and commit is not commits[-1]) or _has_same_worker(commit, step)
         )
@@ -125,11 +130,13 @@ def _has_same_worker(commit: Commit, step: Step) -> bool:
 def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
     """Find each commit's parent, and fill in the fields that depend on it."""
     commit_by_weights: dict[str, Commit] = {}
-    # Some scripts change the weights between two steps, for example to clip them.
+    # Some scripts change the weights between two steps, for example to clip them. This becomes True
+    # once a commit has shown that this script does so.
     edits_weights = False
     for index, commit in enumerate(commits):
         first = commit.steps[0]
-        # The previous step of each worker in this commit, and the commits of those steps.
+        # The previous step of each worker in this commit, and the commits of those steps. A worker
+        # that has just started has no previous step. A step that does not count is in no commit.
         previous_steps = [previous[id(step)] for step in commit.steps if id(step) in previous]
         previous_commits = [commit_by_weights[step.after] for step in previous_steps if step.counts]
         # If all workers have just started, `previous_steps` is empty, and `is_resumed` is True.
@@ -138,20 +145,22 @@ def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
             commit.parent = commit_by_weights[first.before]
         elif previous_commits:
             # No commit has made the starting weights, but some workers were training already. So
-            # the weights were changed after their last commit, and that commit is the parent.
+            # something has changed the weights since those workers' previous commit, which is
+            # taken as the parent.
             commit.parent = previous_commits[0]
             commit.is_resumed = False
             # If all contributors were training already, assume that the script made the change.
             edits_weights |= len(previous_commits) == commit.contributors
         elif index > 0 and first.number is not None:
             # The workers are new, and start from weights that no commit has made. Perhaps they have
-            # loaded a damaged checkpoint. Only the script's step numbers can place this commit: if
-            # the script calls it step 41, its parent is the newest commit with a lower number.
+            # loaded a damaged checkpoint. Only the script's own step numbers can place this commit.
+            # If the script calls it step 41, go back through the preceding commit's ancestry, and
+            # take the first commit that the script calls step 40 or lower.
             older = commits[index - 1].ancestry()
             lower_numbered = (it for it in older if (it.steps[0].number or 0) < first.number)
             commit.parent = next(lower_numbered, None)
-            # Unknown weights are no fault if the job has begun again at its first step, or if the
-            # script is known to change its weights between steps.
+            # The unknown weights are a fault, with two exceptions. If no parent was found, the job
+            # has begun again at its first step. With `edits_weights`, the script may be the cause.
             commit.has_unknown_origin = commit.parent is not None and not edits_weights
 
         commit.total_batches = commit.contributors
@@ -168,7 +177,8 @@ def _is_new_head(head: Commit | None, commit: Commit) -> bool:
         return True
     # These are the commits that workers have made by simply training on from the head.
     continuations = [child for child in head.children if not child.is_resumed]
-    # If the workers have diverged, the job goes on with the commit that most of them have made.
+    # Usually there is one continuation. If there are several, the workers have diverged, and the
+    # job goes on with the continuation that has the most workers.
     if continuations:
         return commit is max(continuations, key=lambda child: len(child.steps))
     # Nobody has trained on from the head. So the job goes on with the next commit that resumes.
@@ -178,10 +188,11 @@ def _is_new_head(head: Commit | None, commit: Commit) -> bool:
 def batches_of(line: list[Commit], records: Records) -> list[list[list[int]]]:
     """Return for each of these commits its batches, each of which is a list of sample indices.
 
-    A worker may die after its gradients have reached the others. Its batch then counts, although it
-    has written down no step. Its samples are then taken from the last Batch that it recorded before
-    the commit, while it had the weights that the commit began with.
+    A worker records its samples twice: in a Batch before it trains on them, and in a Step
+    afterwards. Normally the Steps are used. But a worker may die after its gradients have reached
+    the others, and before it writes its Step. Its samples count, so they are taken from its Batch.
     """
+    # A Batch's `weights` is the digest after its worker's previous step, or "" in a new worker.
     drawn_by_weights: dict[str, list[Batch]] = {}
     for batch in records.batches:
         drawn_by_weights.setdefault(batch.weights, []).append(batch)
@@ -190,18 +201,18 @@ def batches_of(line: list[Commit], records: Records) -> list[list[list[int]]]:
         batches = [step.samples for step in commit.steps if step.samples]
         unrecorded = commit.contributors - len(commit.steps)
         if unrecorded:
-            # If the commit has resumed, assume that the dead worker had just started. A Batch has
-            # the weights "" until its process has made a step.
+            # A dead worker's Batch was written before the commit, with the commit's starting
+            # weights. Exception: in a resumed commit, assume that the dead worker was new.
             weights = "" if commit.is_resumed else commit.steps[0].before
             candidates = drawn_by_weights.get(weights, [])
             count_before_commit = bisect.bisect([batch.at for batch in candidates], commit.at)
-            batches += _last_of_others(commit, candidates[:count_before_commit], unrecorded)
+            batches += _newest_of_others(commit, candidates[:count_before_commit], unrecorded)
         found.append(batches)
     return found
 
 
-def _last_of_others(commit: Commit, candidates: list[Batch], count: int) -> list[list[int]]:
-    """Return the last batch of up to `count` processes that have no step in this commit."""
+def _newest_of_others(commit: Commit, candidates: list[Batch], count: int) -> list[list[int]]:
+    """Return the newest batch of each process without a step in `commit`, up to `count` in all."""
     known = {(step.node, step.pid) for step in commit.steps}
     others = []
     for batch in reversed(candidates):

@@ -62,7 +62,8 @@ class Ownership:
         self.fallback_subfolder = f"job-{history}"
         self._storage = storage
         self._is_first_rank = is_first_rank
-        # This history has claimed the folder. It stays True even if the claim's file is deleted.
+        # This process has written this history's claim, or has seen it in `current_subfolder`. The
+        # flag stays True even if the claim's file is deleted.
         self._has_claimed = False
         # Another history has taken the folder over, so this one saves into `fallback_subfolder`.
         # It never goes back to the folder itself.
@@ -94,28 +95,29 @@ class Ownership:
     def current_subfolder(self) -> str:
         """Return where this history may write and delete: "" for the folder, or its subfolder.
 
-        This reads the claims again, to notice a takeover. On rank 0 it also makes this history's
-        claim if that is missing.
+        This reads the claims again, to notice a takeover. Rank 0 also claims the folder, if this
+        history has never claimed it, or if all claims have disappeared.
         """
         if self._is_displaced:
             return self.fallback_subfolder
         names = self._storage.list()
         claims = _claims_among(names)
         owner = claims[-1] if claims else None
-        # Another rank or group of this history may have written the claim.
-        is_claim_listed = any(other.history == self.history for other in claims)
-        has_claimed = self._has_claimed or is_claim_listed
-        is_taken = has_claimed and owner is not None and owner.history != self.history
+        # A claim counts for all processes of its history, whichever rank or group has written it.
+        is_claim_listed = any(claim.history == self.history for claim in claims)
+        has_ever_claimed = self._has_claimed or is_claim_listed
+        is_taken_over = has_ever_claimed and owner is not None and owner.history != self.history
         # If the subfolder exists, another process of this history has already noticed a takeover.
-        if is_taken or self.fallback_subfolder in names:
+        if is_taken_over or self.fallback_subfolder in names:
             self._is_displaced = True
             self._warn_displaced(owner)
             return self.fallback_subfolder
-        if self._is_first_rank and (owner is None or not has_claimed):
-            # The claim that is made at the start of a history is missing here. Writing it may have
-            # failed, or somebody may have emptied the folder. Or the group that made the claim
-            # saves to another folder than this group does.
+        if self._is_first_rank and (owner is None or not has_ever_claimed):
+            # A history claims its folder when it begins, but this folder has no such claim. There
+            # are three possible causes: somebody has emptied the folder, writing the claim has
+            # failed, or the group that wrote the claim was given a different folder.
             self.claim()
+        # Remember a claim that another process has written, in case its file is deleted later.
         self._has_claimed |= is_claim_listed
         self._warn_of_new_subfolders(subfolders_among(names))
         return ""
