@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 class SkipReason(str, enum.Enum):
     """Why the engine votes no on a step in which the script reduced, but never called `step()`.
 
-    A follower receives the reason from its leader only as text (`Outcome.why`). So a step's `why`
-    is compared with these values.
+    The reasons are strings, so that they can be compared with a StepResult's `why`. That field is
+    plain text, since a group's leader sends it to the followers as text.
     """
 
     # The script has reduced gradients.
@@ -75,11 +75,13 @@ class Advice:
                 self._warn("step %d not committed: %s", decision.step + 1, decision.why)
             self._last_abort_reason = decision.why
         elif self._last_abort_reason != SkipReason.SKIPPED:
-            # SKIPPED is remembered across commits, since a loop may skip a step in each iteration.
+            # After a commit, the same reason may be logged again. SKIPPED is the exception: a loop
+            # may skip one step and commit another in every iteration, which would flood the log.
             self._last_abort_reason = ""
         # Suppose that the script sums a count of tokens over 3 groups, and one group dies before
         # `backward()`. The loss is then divided by the count of 3 groups, but only 2 contribute
-        # gradients. `participants` is 0 if the step has not committed, and then no harm is done.
+        # gradients. In this example `first_reduction_groups` is 3, and `participants` is 2.
+        # An aborted step has 0 participants. It needs no warning, since its gradients are not used.
         has_lost_group = decision.first_reduction_groups > decision.participants > 0
         has_script_reduction = self._engine.step_so_far.has_script_reduction
         if has_lost_group and has_script_reduction and self.may_warn_of_counts:

@@ -87,18 +87,21 @@ def rounding_difference(parameter: str, when: str, source: str, *, is_new: bool)
 def when_last_equal(
     step: int, first_steps: list[int], last_compared_steps: list[int], levelled_steps: list[int]
 ) -> tuple[int, str]:
-    """Return the last step at which the weights were known to be equal, and a phrase for messages.
+    """Return the most recent step with equal weights, and a phrase for messages.
 
-    The tolerance for rounding grows with the number of steps since then. Each list has an entry for
-    each member, which is negative if the member knows no such step:
+    The caller needs that step because rounding errors grow with the number of steps since then.
+    Each list has one step number for each member, or -1 if the member has no such step:
 
     - `first_steps`: when the member began to compare weights.
-    - `last_compared_steps`: when it last found this vote's part of the weights equal.
-    - `levelled_steps`: when weights that differed by rounding were last made equal.
+    - `last_compared_steps`: when it most recently found this vote's part of the weights equal.
+    - `levelled_steps`: when the weights were most recently *levelled*. Members whose hardware
+      rounds differently level periodically: they all take over the weights of one member. The
+      number is -1 unless the members are currently known to round differently.
     """
-    # After a levelling, the members send no digests until an investigation finds the weights equal.
-    # During that time `last_compared_steps` is meaningless, so `levelled_steps` takes precedence.
-    equal_at = max(levelled_steps) if max(levelled_steps) >= 0 else max(last_compared_steps)
+    # Members that round differently do not compare parts at their votes, so `last_compared_steps`
+    # means nothing for them.
+    members_round_differently = max(levelled_steps) >= 0
+    equal_at = max(levelled_steps) if members_round_differently else max(last_compared_steps)
     if equal_at >= 0:
         return equal_at, f"since a step between {equal_at} and {step}"
     # No member has compared this part of the weights before. Groups begin with equal weights, so

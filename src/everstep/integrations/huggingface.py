@@ -7,8 +7,9 @@ The Trainer believes that it trains alone, in one process. This module adds what
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
 group takes over.
 
-The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
-*main* process, which alone writes checkpoints and logs. If that group dies, the next takes over.
+The *first* group is the lowest-ranked of the groups that made the most recent step. Its rank 0 is
+the *main* process, which alone writes checkpoints and logs. If that group dies, the next group
+takes over.
 
 This file replaces the Trainer's methods. huggingface_progress.py has the state that joiners and
 checkpoints get, and huggingface_loggers.py opens the loggers in a new main process.
@@ -178,6 +179,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         # The trainer has counted the samples of a step for one process. Count them for all groups.
         batch_size *= announced_workers(self.manager)
         if args.max_steps > 0:
+            # The trainer has derived `epochs` from `max_steps`, also for one process.
             epochs = math.ceil(max_steps * batch_size / len(loader.dataset))
         steps_per_epoch = batches_per_epoch = sys.maxsize
         return (
@@ -226,19 +228,21 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """Return how many batches to give the trainer, so that it steps only after the last one.
 
         The trainer steps after the last batch that it is given. It also steps after every
-        `accumulation`-th batch of the epoch. The result is less than `accumulation` if a short step
-        has aborted. For example, with an `accumulation` of 4:
+        `accumulation`-th batch that it has been given in the epoch. So the result is normally
+        `accumulation`. Here is the exception, with an `accumulation` of 4:
 
-        1. The epoch's last step has only the batches 9 and 10.
-        2. That step aborts, so the epoch goes on.
-        3. The trainer will step after batch 12, so the result is 2.
+        1. The epoch's final step gets only two batches, the 9th and the 10th.
+        2. That step aborts, so the epoch goes on with an 11th batch.
+        3. The trainer will step after the 12th batch, so the result is 2.
         """
         return accumulation - self._batches_in_epoch % accumulation
 
     def _average_over_groups(self, token_count: Any) -> torch.Tensor:
         count = torch.as_tensor(token_count, dtype=torch.float32)
-        # Turn off the engine's warning that a count includes a group that has died since. That
-        # distorts a sum, but not an average. Nor could users follow its advice to change this code.
+        # If a group dies between this allreduce and `backward()`, the engine normally warns that
+        # the loss may be scaled wrongly. That is a problem for a sum over the groups, but this
+        # count is an average. The warning also asks for a change to the code around the allreduce,
+        # which is not the user's code. So turn the warning off.
         engine_of(self.manager).advice.may_warn_of_counts = False
         self.manager.allreduce(count).wait()
         return count
@@ -387,8 +391,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         """Write a last checkpoint if the whole job was asked to leave, for example by SIGTERM.
 
-        The trainer itself would write nothing then. `state` is None if other groups continue the
-        job, or this group's state is incomplete.
+        The trainer itself would write nothing then.
+
+        `state` is a function that collects this group's training state. The engine passes None
+        instead if other groups continue the job, or if this group's training state is incomplete.
         """
         if state is None:
             return
@@ -397,8 +403,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             and self._trainer.state.global_step > self._saved_step
         )
         if self.is_main and is_wanted and not self._is_done:
-            # This is called for its side effect: if the last step has aborted, it undoes the
-            # `scheduler.step()` that followed.
+            # If the most recent step has aborted, the trainer has stepped the scheduler anyway.
+            # `state()` undoes that as a side effect. Its result is not needed.
             state()
             hyperparameter_trial = None
             self._original_save_checkpoint(self._trainer.model, hyperparameter_trial)

@@ -15,6 +15,8 @@ rules are V1 to V11 of docs/protocol.md. This file adds what Raft leaves to its 
 Agents send each other *letters* (letters.py). To poll an agent is to send it a `View`, which says
 what the sender knows of its council. The answer is a `View` too.
 
+Each *entry* of Raft's log holds the voters, and the lighthouse's journal *record* of the job.
+
 lighthouse/failover.py feeds the machine its events (council_inputs.py), and sends the letters.
 """
 
@@ -48,8 +50,8 @@ from everstep.core.types import BoundedDict, BoundedSet
 POLL_S = 0.5
 # The interval at which a leader polls the endpoints and the addresses of lost nodes.
 INVITE_S = 1.0
-# Without an operator's order, an agent forces the lead only after this long without a leader. If
-# the council lives on with other voters, its leader has invited this agent by then.
+# Without an operator's order, an agent forces the lead only after this long without a leader. The
+# council may live on with other voters, and the wait gives its leader time to invite the agent.
 FORCE_AFTER_S = 3.0
 # An agent remembers at most this many addresses of each kind.
 HINTS_MAX = 16
@@ -57,7 +59,7 @@ OTHER_JOBS_MAX = 16
 
 
 class _Precedence(NamedTuple):
-    """When two councils meet, the one with the higher precedence stays. Earlier fields go first."""
+    """Decides which of two councils stays when they meet: the one whose tuple is greater."""
 
     trains: bool
     has_leader: bool
@@ -88,9 +90,9 @@ class Council:
         self.other_jobs: dict[str, tuple[str, ...]] = BoundedDict(OTHER_JOBS_MAX)
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
-        # These are the voters that this node saw before its restart. If they do not answer, they
-        # may still have a council. So a new one is founded only if the search finds more nodes
-        # without a council than there are such silent voters.
+        # Before its restart, this node saw the job's voters at the `remembered` addresses. Those
+        # voters may still have a council, even if they do not answer. The Search weighs that risk
+        # when it decides whether this agent may found a new council.
         remembered = [address for address in config.remembered if address in self._contacts]
         self.search = Search(self._contacts, remembered)
         self._enter("", config.me, now)
@@ -99,7 +101,8 @@ class Council:
         """Reset all state, and enter the council with this id. "" means no council."""
         self.id = council
         self.raft = self._raft_type(me, now)
-        # `voters` and `phase` are from the newest entry that this agent has heard of (`_position`).
+        # `voters` and `phase` are from the newest entry that this agent has heard of, through Raft
+        # or in a View. `_position` is that entry's term and index.
         self.voters: tuple[Peer, ...] = ()
         self.phase = JobPhase.NEW
         self._position: Position = (0, 0)
@@ -213,8 +216,8 @@ class Council:
         could_change_voters = self.raft.may_change_voters
         out += self._posts(self.raft.receive(sender, body, now))
         if self.raft.may_change_voters and not could_change_voters:
-            # This message has committed the entry that the next change of the voters waited for.
-            # Have `tick` make that change now.
+            # Raft has held back changes of the voters until an earlier entry was committed. This
+            # message has committed that entry. If a change is due, have `tick` make it at once.
             self._poll_at = now
         return out
 
@@ -227,8 +230,8 @@ class Council:
         if view.is_answer:
             self._track_other_jobs(view)
         if letter.council != self.id and self._gives_way_to(letter.council, view):
-            # `_enter` forgets this agent's Raft votes. If it ever returns to its old council, it
-            # must not count as the voter that cast them. So it takes a new id.
+            # An agent that leaves a council forgets how it has voted there. Should the agent ever
+            # return, the old council must not take it for the same voter. So it takes a new id.
             me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
             self._enter(letter.council, me, now)
             self._poll_at = now
@@ -279,7 +282,8 @@ class Council:
         # We leave our council only while our job holds no state, and not for a job that has ended.
         if self.phase is not JobPhase.NEW or view.phase is JobPhase.ENDED:
             return False
-        # Both councils make the same comparison, so one of them stays. Usually that is the older.
+        # The agents of both councils make this same comparison, so only one council gives way.
+        # Usually the older council stays.
         ours = _Precedence(
             trains=False,
             has_leader=self.raft.leader is not None,
@@ -332,7 +336,8 @@ class Council:
         return [self._poll(address, to) for address, to in id_by_address.items()]
 
     def _found_if_due(self, now: float) -> None:
-        # This is None for an agent that is not at an endpoint.
+        # `founds_after_s` is how long this agent waits before it may found a council. It is None
+        # if the agent listens at no endpoint. Such an agent never founds a council.
         after_s = self._config.founds_after_s
         if self.id or after_s is None or now < self._started_at + after_s:
             return
@@ -343,8 +348,9 @@ class Council:
     def _should_force_lead(self, now: float) -> bool:
         """Return whether this agent is to force the lead, since no election can ever succeed.
 
-        As with founding, only an agent at an endpoint does it, and it adds its `founds_after_s` to
-        the wait. So the agents at several endpoints do not all force the lead at once.
+        Only an agent at an endpoint forces the lead by itself. If there are several endpoints,
+        their agents must not all do so at once. So each agent waits for FORCE_AFTER_S plus its own
+        `founds_after_s`, which differs from endpoint to endpoint.
         """
         after_s = self._config.founds_after_s
         if after_s is None or not self._is_volunteer or not self.voters:
@@ -356,10 +362,11 @@ class Council:
     def _force_lead(self, now: float, *, is_ordered: bool) -> None:
         """Become the only voter, in a term that every agent of the old council will follow.
 
-        The dead voters may have committed a newer record than this agent's. So this agent keeps its
-        record only if the operator gave the order. An agent that is no voter has no record to keep,
-        since Raft sends records only to voters. Without a record, the lighthouse waits to hear from
-        every group.
+        The dead voters may have committed a newer journal record than the one that this agent has.
+        So this agent normally drops its record, and the lighthouse waits to hear from every group.
+
+        The exception is a voter that acts on the operator's order (`is_ordered`): it keeps its
+        record. Only voters have a record, since Raft sends entries only to them.
         """
         entry = self.raft.entry
         has_record = is_ordered and self.me in self.voters
@@ -442,6 +449,7 @@ def _phase_of(entry: Entry) -> JobPhase:
         return JobPhase.TRAINS if entry.is_record_lost else JobPhase.NEW
     if record.ended:
         return JobPhase.ENDED
-    # `forgotten` is None only if no group outside the record's quorum may hold state.
+    # `forgotten` names the groups outside the record's quorum that may hold state. It is () if
+    # their names are unknown, and None if there are no such groups.
     may_others_hold_state = record.forgotten is not None
     return JobPhase.TRAINS if record.history or may_others_hold_state else JobPhase.NEW

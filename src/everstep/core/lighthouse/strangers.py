@@ -25,6 +25,8 @@ States are compared by their *branch*, the sequence of quorums that led to them 
 current quorum is 5 and quorum 6 is proposed, `state.served` ends at 5, and `state.issued` at 6.
 
 A group is *missed* if the job waits for it, because it may hold state (JobState's `missed`).
+
+In the comments, "state" means training state. The variable `state` is the lighthouse's JobState.
 """
 
 import msgspec
@@ -119,8 +121,8 @@ class Strangers:
         out += self._note_stranger(hello, branch, now)
         newest, why = self._branch_to_adopt(now)
         if newest is not None:
-            # The process is judged again: it is now a member, left out, or a rival.
             out += strangers_quorum.adopt_branch(state, newest, now)
+            # The lighthouse now has another current quorum, so judge the process again.
             refusal, more = self._judge_state(hello, branch, now)
             return refusal, out + more
         detail = f"{why}. Group {name} keeps its state meanwhile"
@@ -172,11 +174,13 @@ class Strangers:
         Such a state may be newer than all that the record knows, so only the operator can make it
         obsolete.
         """
-        # Until the new history begins, the operator's order covers every group. It must have been
-        # given to this lighthouse process: an order from an old journal may predate this state.
+        # The operator gives state up with `everstep new-history`. Until the new history begins,
+        # that order covers every group. The exception is an order that this lighthouse process has
+        # only read from the journal: if the journal is old, the group's state may be newer.
         if self._state.is_state_given_up and self._was_told_to_give_up:
             return True
-        # After that, it covers only the groups that were absent when it was given.
+        # Once the new history has begun, the order covers only the groups that were absent when the
+        # operator gave it.
         unseen = self._given_up_unseen
         return unseen is not None and unseen.has(group)
 
@@ -189,12 +193,15 @@ class Strangers:
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
         elif branch.history == state.history:
-            # This process has trained on from the job's checkpoint, so that cannot have its steps.
+            # The process belongs to the current history. The checkpoint is where that history
+            # began, so the process's steps come after the checkpoint.
             return False
         else:
+            # The process belongs to another history. Take the step at which the current one began.
             start_step = state.start_step
-        # If the steps are equal, the process may have made another one since its report. That is
-        # ruled out only if it cannot go on without the lighthouse (`is_unsettled`).
+        # Suppose that the checkpoint is of step 100, and the process reports step 100 too. If the
+        # process still trains, it may have reached step 101 by now. So an equal step counts only if
+        # the process cannot train at the moment (`is_unsettled`).
         return report.step < start_step or (report.step == start_step and report.is_unsettled)
 
     def _refuse_obsolete(self, hello: Hello) -> Verdict:
@@ -247,7 +254,10 @@ class Strangers:
             return
         self._last_checked_quorum = quorum_id
         if state.ended:
+            # The operator's order to give up unseen state expires with the job.
             self._given_up_unseen = None
+        # A missed group's state is outdated if one of the `past` branches continues it. The served
+        # branch counts only while a connected member holds the served state.
         past = list(state.obsolete_branches)
         if state.served is not None and state.missed and state.has_holder():
             past.append(state.served)
