@@ -24,11 +24,10 @@ from everstep.net.memory_file import memory_file
 from everstep.settings.worker_environment import monitor_paths
 
 # Before the agent ends a hung worker, it requests a stack dump with this signal. It is a real-time
-# signal, since scripts and schedulers do not use those. glibc reserves the first two real-time
-# signals.
+# signal, since scripts and schedulers do not use those.
 STACKS_SIGNAL = signal.SIGRTMIN + 6
-# The page is a file in memory, and the stacks begin at this byte of the file. On every kernel, the
-# offset lies on a boundary between two virtual-memory pages.
+# The page is a file in memory. The worker's stack dumps are appended to that file as text, from
+# this byte on. The offset is a multiple of every memory page size that the kernel may use.
 STACKS_OFFSET = 65536
 MAGIC = 0x3330455041475645  # "EVGAPE03"
 WORD_BYTES = 8
@@ -46,7 +45,7 @@ W_BEAT = 4
 # The number of intervals between heartbeats, and the longest recent one (track.py).
 W_BEAT_COUNT = 5
 W_BEAT_LONGEST = 6
-# The number of intervals outside of all sections, and the longest recent one.
+# The same two numbers for the intervals that the worker spends outside of all sections.
 W_OUTSIDE_COUNT = 8
 W_OUTSIDE_LONGEST = 9
 # The agent's safety factor (`--ft-safety-factor`), multiplied by FACTOR_UNIT. A timeout that is
@@ -58,11 +57,12 @@ W_ABORT_TIMEOUT_MS = 14
 # The agent sets this word to ask the worker to abort that call. The worker clears it afterwards.
 W_ABORT_REQUESTED = 15
 # The next six words belong to step_hook.py, which counts a script's optimizer steps. When the steps
-# stall, the agent wants the stacks of a worker that may still be healthy. STACKS_SIGNAL could crash
-# that worker. So the agent asks a thread of the worker through a pipe, and sends the signal only if
-# the thread does not answer.
+# stall, the agent wants the stacks of a worker that may still be healthy. The handler of
+# STACKS_SIGNAL runs without the GIL, and could crash that worker. So the agent asks a thread of the
+# worker through a pipe, and sends the signal only if the thread does not answer.
 #
-# The pipe's descriptor in the agent's process, or 0 if the agent does not want steps to be counted.
+# The pipe's descriptor in the agent's process. The worker opens the pipe through /proc. If this
+# word is 0, the worker counts no steps.
 W_STEP_PIPE = 58
 # The pid of the process that counts the steps, and the id of its thread that dumps the stacks.
 W_STEP_PID = 59
@@ -107,9 +107,11 @@ FLAG_MIXED = 2
 FLAG_WARM = 4
 FLAG_OWN_TIMEOUT = 8
 
-# The first NAMES_MAX rows hold one section each. Once those are used up, all further sections of a
-# thread share one of the remaining rows. The very last row is a dummy for writes that the agent
-# must not see: W_ROWS never includes it.
+# There are three kinds of rows, in this order:
+# - NAMES_MAX rows that hold one section each.
+# - Seven spare rows, for when the first kind is used up. A thread then takes one spare row, which
+#   all its further sections share.
+# - One dummy row, for writes that the agent must not see. W_ROWS never includes it.
 NAMES_MAX = 500
 ROWS_MAX = 508
 

@@ -5,8 +5,10 @@ A *stranger* is a process outside the quorum whose training state may be the job
 record (rule G11 of docs/protocol.md). strangers.py tries that after each stranger's Hello, and
 rivals.py does it when the operator keeps a stranger's state.
 
-A *branch* is the sequence of quorums that led to a state (core/branches.py). `a.continues(b)` means
-that state a is b, or descends from it. The *served* state is that of the current quorum.
+A *branch* is the sequence of quorums that led to a training state (core/branches.py).
+`a.continues(b)` means that branch a is branch b, or b with later quorums added.
+
+In the comments, "state" means training state. The variable `state` is the lighthouse's JobState.
 """
 
 from everstep.core.branches import Branch
@@ -20,14 +22,16 @@ from everstep.core.types import Quorum
 def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
     """Return the branch whose last quorum can be adopted now, or None and the reason.
 
-    There is at least one stranger. The caller has checked that there are no rival states between
-    which the operator must choose (rivals.py).
+    Call this only if there is at least one stranger. Do not call it while the operator has to
+    choose between rival states (rivals.py).
     """
     strangers = list(state.strangers.values())
+    # `served` is the branch of the current quorum, or None if there is no current quorum.
     if state.served is not None:
-        # Ignore the strangers whose state is the served state, or an ancestor of it.
+        # Ignore the strangers that only hold the current quorum's state, or an earlier step of it.
         strangers = [s for s in strangers if not state.served.continues(s.branch)]
-        # The served state is kept while any member in the record may still reconnect.
+        # The current quorum stays if no stranger is left. It also stays while any member in the
+        # record may still reconnect.
         if not strangers or not _are_all_members_overdue(state, now):
             reason = "the lighthouse waits for the groups of the newest quorum that it knows"
             return None, _explain_wait(state, now, reason)
@@ -43,13 +47,15 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
     # trained on alone, and hold a newer state.
     absent = _first_absent_group(state, quorum, now)
     if absent is not None:
+        # Add the absent group to those that the job waits for because they may hold state.
         state.note_missed(absent, now, branch)
         return None, _explain_wait(state, now, members_unheard)
     first_came_at = min(stranger.came_at for stranger in strangers)
     is_in_record = state.has_issued(branch.lighthouse, branch.newest)
-    # If the record knows the strangers' quorum, a checkpoint may be newer than their state. Suppose
-    # that other groups trained on without the strangers, saved a checkpoint, and died. Those groups
-    # restart, connect as joiners, and report the checkpoint. So wait a while for a first joiner.
+    # Suppose that other groups trained on without the strangers, saved a checkpoint, and died.
+    # Those groups restart, connect as joiners, and report the checkpoint. The job should resume
+    # from that checkpoint, so wait a while for a first joiner. The wait is of use only if the
+    # strangers' quorum is in the record: strangers.py lets a checkpoint overrule only such a state.
     if is_in_record and not state.joiners and now < first_came_at + state.config.join_timeout_s:
         return None, "the lighthouse waits, as a restarted group may bring a later checkpoint"
     # If the record does not know the strangers' quorum, it may lack later quorums too. A member of
@@ -74,7 +80,8 @@ def newest_branches(strangers: list[Stranger]) -> list[Branch]:
 def quorum_of(state: JobState, branch: Branch) -> Quorum | None:
     """Return the branch's last quorum with its members, or None if no stranger has sent it.
 
-    A process includes its quorum in a Hello only after it has been refused as a stranger.
+    A stranger's first Hello has only the quorum's id. The lighthouse refuses that Hello, and the
+    stranger then repeats it with the whole quorum.
     """
     quorums = (s.hello.quorum for s in state.strangers.values() if s.branch == branch)
     return next((q for q in quorums if q is not None and q.id == branch.newest), None)
@@ -133,11 +140,12 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
     members = [*quorum.member_ids, *(hello.report.member for hello in hellos)]
     state.raise_incarnations(max(member.incarnation for member in members))
     out: list[Effect] = []
-    # The record may have lost track of incarnations that were already in use. A waiting joiner may
-    # then have the same incarnation as another process. Evicting a joiner gives it a new one.
+    # The record may not have known the strangers' incarnations, so a waiting joiner may have been
+    # given one of the same numbers. Evicting a joiner gives it a new incarnation.
     for joiner in state.joiners:
         out += evict_without_event(state, joiner, "the lighthouse takes over a running job")
     out += old_record.close_links(state, "the lighthouse takes over a running job: say Hello again")
+    # The ids of future quorums and rounds must be higher than all that the strangers know.
     for hello in hellos:
         old_record.advance_ids_past(state, hello)
     state.adopt_branch(quorum, branch)
