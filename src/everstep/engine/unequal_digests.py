@@ -5,8 +5,9 @@ differ, the state machine asks for the move Compare, and the Stepper calls this 
 The members first take over the settings of the oldest group. If the weights differ too,
 comparison.py finds out which members differ, and this file acts on its verdict.
 
-Partial members, which still copy the state (running_along.py), run this code too. But their own
-settings and weights are not compared.
+A *partial* member is a joiner that still copies the state. It runs this code too, and gets the
+result of every collective. But its own settings and weights are not compared: the process group
+that is used here ignores its inputs (whole_members.py).
 """
 
 from collections.abc import Callable
@@ -32,8 +33,7 @@ class UnequalDigests:
         self._presence = presence
         self._along = along
         self._comparison = comparison
-        # The group whose settings have last overruled this script's. It keeps the warning from
-        # being repeated.
+        # The group that the most recent `_OVERRULED` warning has named, to avoid repeating it.
         self._overruled_by: MemberId | None = None
 
     def resolve(self, quorum: Quorum, weights_digest: Callable[[], int | None]) -> None:
@@ -46,6 +46,8 @@ class UnequalDigests:
         members = whole_quorum.member_ids
         self._take_over_settings(quorum)
         # Perhaps only the settings differed. So compare again, this time only the weights.
+        # `least` is an allreduce with MIN. Over the members' `extremes`, it finds both the lowest
+        # and the highest digest.
         own_extremes = extremes(weights_digest())
         extremes_of_all = process_group.least("the weights", own_extremes)
         if are_equal(*extremes_of_all):
@@ -65,11 +67,11 @@ class UnequalDigests:
         elif has_no_majority:
             difference = Difference.NO_MAJORITY
         elif process_group.rank in finding.differing and not self._along.is_partial:
-            # A partial member is exempt. It has no rank of its own in this `process_group`, which
-            # gives it the rank of the last whole member.
+            # This member's weights differ from the majority's. The test for `is_partial` is needed
+            # because a partial member's `process_group.rank` is borrowed from another member.
             difference = Difference.HERE
-        # If some groups differ from a majority, only those groups tell the lighthouse of it. The
-        # majority passes no text, and so its machines send nothing.
+        # If some groups differ from a majority, only the differing groups report to the lighthouse.
+        # A group of the majority gives its machine an empty text, which means "report nothing".
         is_in_majority = finding.verdict is Verdict.SOME_DIFFER and difference is Difference.NONE
         self._presence.feed(Compared(quorum.id, difference, "" if is_in_majority else finding.text))
         if difference is Difference.NO_MAJORITY:

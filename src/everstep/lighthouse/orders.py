@@ -5,8 +5,10 @@ kinds of orders are in core/status/node_news.py. An order travels over a *link*,
 is known by its number. An agent has one link for each group that it runs. torchrun and the agents
 of release 0.2.0 get no orders.
 
-An *outsider* is a group that is not in the quorum. In a job without replica groups, the group's
-name is the empty string. The argument `grace_s` is always the job's `drain_grace_s`.
+A job without replica groups counts as one group, whose name is the empty string.
+
+An *outsider* is a group that is not in the quorum. The argument `grace_s` is always the job's
+`drain_grace_s`: the time that a group has for leaving, once it is asked to leave.
 """
 
 import asyncio
@@ -152,8 +154,8 @@ class Orders:
             return links
         rows: Any = self.book.status(time.monotonic())["groups"]
         if name in rows:
-            # The command that starts the group again is stored with a gap for the lighthouse's
-            # address. In the text under "next", a placeholder fills that gap.
+            # The book has the group's `everstep run` command in pieces. `as_entries(...)["next"]`
+            # joins them into one line, with HOST:PORT in place of the lighthouse's address.
             command = as_entries(rows[name]["command"])["next"]
             raise LookupError(
                 f"the `everstep run` of {_display_name(name)} has ended. "
@@ -181,11 +183,12 @@ class Orders:
             self.book.is_stopped = True
         holders = {*members, *_strangers(status)}
         for name in self.book.groups():
-            # A plain script has no Manager, so it will not end by itself. Agents report a step only
-            # for such scripts. A job without replica groups also counts as a plain script.
+            # A *plain script* has no Manager, so it will not end by itself. Agents report a "step"
+            # only for plain scripts, which is how to recognise one. A job without replica groups
+            # also counts as a plain script.
             is_plain_script = status["agents"]["groups"][name]["step"] is not None or not name
-            # A job that has ended has no members. Its former members may still be writing the last
-            # checkpoint.
+            # If the job has already ended, its former members are missing from `holders`. But they
+            # may still be writing the final checkpoint, and must be allowed to finish.
             may_be_saving = status["ended"] and not _holds_no_state(name, status)
             if is_plain_script:
                 order = Order(OrderKind.END, name, STOPPED)
@@ -202,9 +205,9 @@ class Orders:
         script never notices that the job is over, and its agent would wait for it forever.
         """
         self._cancel_timers()
-        # A hanging group must not hold up a stop or a drain for longer than `grace_s`.
-        # With a `grace_s` of 20 s, the last members wait up to 16 s (PATIENT_SHARE) for the hanging
-        # group. Then they leave, and the job ends. The timer fires after 2 of the remaining 4 s.
+        # A stop or a drain must be over within `grace_s`, say 20 s. Before the job ended, the
+        # leaving members may already have waited 16 s (PATIENT_SHARE) for the hanging group.
+        # That leaves 4 s, and the timer uses half of them.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             grace_left_s / 2, self._end_outsiders, get_status

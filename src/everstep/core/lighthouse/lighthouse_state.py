@@ -2,10 +2,13 @@
 
 All parts of the lighthouse's state machine share one JobState, which also holds the job's settings
 (job_config.py) and its processes (roster.py). `JobState.persist` builds the job's *record*, which
-is the part of this state that the journal stores.
+is the part of the JobState that the journal stores.
 
 Where a group "holds state", that means the training state: the weights and all that goes with them.
-A *branch* is the quorums that one training state has gone through (core/branches.py).
+A *branch* is the sequence of quorums that one training state has gone through (core/branches.py).
+
+A quorum id is a pair (epoch, seq). Each start of the lighthouse begins a higher *epoch*, in which
+`seq` counts from 1. The ids that are skipped on the way to a new epoch are a *gap*.
 """
 
 from collections.abc import Iterator
@@ -54,8 +57,8 @@ class OpenRound(msgspec.Struct):
     reports: dict[MemberId, Report] = {}
     # Why the round cannot be decided, as last sent to the members.
     why_undecided: str = ""
-    # `why_undecided` usually tells the operator how to end the wait (way_out.py). This is True if
-    # that advice was left out, because the lighthouse had just started and groups might connect.
+    # `why_undecided` usually includes advice on how the operator can end the wait (way_out.py).
+    # Just after the lighthouse's start the advice is withheld, since groups may yet connect.
     is_advice_withheld: bool = False
 
 
@@ -125,24 +128,23 @@ class JobState:
         # When the lighthouse began to serve this job, after its latest start.
         self.began_at = 0.0
         self.missed: dict[str, Missed] = {}
-        # `record.forgotten` names the missed groups. It is () if the names are unknown, and None
-        # if no group is missed.
+        # `record.forgotten` is the journal's copy of the names in `missed`. None means that no
+        # group is missed. An empty tuple means that some group may be, but its name is unknown.
         misses_unnamed_groups = record.forgotten == ()
-        # Some group may hold state, but its name is unknown. This also prevents a new history.
+        # An unknown group may hold state. Like an entry in `missed`, this prevents a new history.
         self.are_holders_unknown = is_journal_damaged or misses_unnamed_groups
         self.strangers: dict[str, Stranger] = {}
         self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
         self.obsolete_branches = record.closed
         self.start_step = record.start_step  # the step at which the history began
-        # This id names the record, and so stays the same when the lighthouse restarts.
+        # Despite its name, this is the id of the record. It survives a restart of the lighthouse.
         self.lighthouse = record.lighthouse
-        # A quorum id is (epoch, seq). Each start of the lighthouse begins a new epoch.
         self.epoch = record.epoch + 1
         self.seq = 0
         # This is the highest quorum id ever issued.
         self.newest = record.newest
-        # The highest quorum id in the loaded record, or in any Hello since. Unlike `newest`, this
-        # does not grow when the lighthouse issues an id.
+        # The highest quorum id that the lighthouse has read, in the journal or in a Hello. A Hello
+        # with a higher id may show that the record is outdated (old_record.py).
         self.highest_id_seen = record.newest
         self.rounds_opened = 0
         self.history = record.history
@@ -165,7 +167,7 @@ class JobState:
             self._skip_ids_that_may_be_used(record)
         self._last_incarnation = self.incarnation_limit  # any up to the limit may be in use
         if self.ended:
-            # An ended job's state is obsolete. A record of an earlier release does not say so.
+            # An ended job's training state is obsolete. Earlier releases do not record that mark.
             self.mark_obsolete(self.issued)
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
@@ -178,7 +180,7 @@ class JobState:
         # the lighthouse can tell the process the cause.
         self.stuck: dict[MemberId, Cause] = BoundedDict(STUCK_KEPT_MAX)
         self.leaving = OrderedSet(m for m in record.leaving if self.is_current(m))
-        # The value says whether the member held the state when it said Goodbye.
+        # The value says whether the member held the training state when it said Goodbye.
         self.departed: dict[MemberId, bool] = {}
         # fencing.py may have agents kill these members, and then empties this dict.
         self.left_out: dict[MemberId, Cause] = {}
@@ -193,8 +195,9 @@ class JobState:
     def _skip_ids_that_may_be_used(self, record: JournalRecord) -> None:
         """Skip the epochs and incarnations that may have been issued since this record was written.
 
-        Any record may be an old copy that somebody has restored, and nobody knows how many ids were
-        issued after it. So the new ids begin above `ids_above`: the seconds since a fixed date.
+        The record may be an old copy that somebody has restored, and nobody knows how many ids were
+        issued after it. The clock gives a safe bound: `ids_above` is the number of seconds since a
+        fixed date, which grows faster than the epochs do.
         """
         ids_above = self.config.ids_above
         self.epoch = max(self.epoch, ids_above + 1)
@@ -219,7 +222,7 @@ class JobState:
         It is suspected if it stays away past `until`.
         """
         self.return_deadlines[member] = until
-        # The detector adds the heartbeat timeout to the time that it is given.
+        # `watch(member, t)` sets the deadline to t + heartbeat_timeout_s, which here is `until`.
         self.detector.watch(member, until - self.config.heartbeat_timeout_s)
 
     def extend_deadlines(self, seconds: float) -> None:
@@ -234,7 +237,7 @@ class JobState:
 
     @property
     def issued(self) -> Branch:
-        """The branch of every quorum that this record has issued, proposals included."""
+        """The branch of all quorums that were issued under this record, proposals included."""
         return Branch(self.lighthouse, self.history, self.newest, self.gaps)
 
     @property
@@ -243,7 +246,10 @@ class JobState:
         return self.issued.up_to(self.current.id) if self.current is not None else None
 
     def has_issued(self, lighthouse: str, quorum_id: QuorumId) -> bool:
-        """Return whether this record has issued the quorum id, in any of the job's histories."""
+        """Return whether the quorum id was issued under this record, in any of the job's histories.
+
+        `lighthouse` is the id of the record that `quorum_id` comes from.
+        """
         return lighthouse == self.lighthouse and self.issued.has_passed(quorum_id)
 
     def holders(self) -> Iterator[Peer]:
@@ -323,7 +329,7 @@ class JobState:
     def new_quorum(self, members: dict[MemberId, Member], store: str = "") -> Quorum:
         """Return a quorum of these members under the next id.
 
-        `store` defaults to the first member's.
+        Without `store`, the quorum uses the store of its first member.
         """
         self.seq += 1
         ordered = in_rank_order(members.values())
@@ -359,21 +365,22 @@ class JobState:
         self.leaving.clear()
 
     def adopt_branch(self, quorum: Quorum, branch: Branch) -> None:
-        """Make the strangers' `quorum` the current one, and forget the record's own quorums.
+        """Let the job go on from the training state that some strangers hold.
 
-        `branch` led to the strangers' state, and ends with `quorum`.
+        `branch` led to that state, and ends with `quorum`. This makes `quorum` the current one, and
+        forgets the record's own quorums.
         """
         self.forget_quorums()
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # `begin_epoch` notes the ids from `newest` to the new epoch as skipped. So `newest` must be
-        # the branch's newest id during that call.
+        # Go on from the branch's ids, in a new epoch. `begin_epoch` adds the gap from `self.newest`
+        # to that epoch.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
-        # From now on, `newest` must be above every id of an earlier epoch, but below the next id to
-        # be issued. An epoch's first id has seq 1, so seq 0 is in between.
+        # With the gap noted, move `newest` above all ids of earlier epochs, on whichever branch.
+        # Seq 0 is never issued, so `newest` is still below the next id.
         self.newest = QuorumId(self.epoch, 0)
         self.highest_id_seen = self.newest
         self.ended = False
@@ -401,7 +408,11 @@ class JobState:
         return member.incarnation <= self.evicted.get(member.replica_id, 0)
 
     def raise_incarnations(self, taken: int) -> None:
-        """Make new incarnations exceed `taken`, and any that a lost record may have assigned."""
+        """Make new incarnations exceed `taken`, which some process already has.
+
+        A lost record may have assigned still higher ones. So this also skips to the bound that the
+        clock gives, as `_skip_ids_that_may_be_used` does.
+        """
         floor = max(taken, self.config.ids_above * INCARNATIONS_RESERVED)
         self._last_incarnation = max(self._last_incarnation, floor)
         self.incarnation_limit = max(self.incarnation_limit, floor)
@@ -420,7 +431,7 @@ class JobState:
     # ---- the record
 
     def persist(self) -> Persist:
-        """Return the effect that writes the present state to the journal."""
+        """Return the effect that writes the job's up-to-date record to the journal."""
         named_workers = []
         for member in self.known_members:
             workers = self.workers_of(member)
