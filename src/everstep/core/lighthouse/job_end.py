@@ -1,10 +1,15 @@
 """Ends a job once its members have left on purpose (rule G9 of docs/protocol.md).
 
-lighthouse.py calls `end_if_all_left` at each tick. A member that has said Goodbye is in JobState's
-`departed`, with whether it held the state then. One that was asked to leave is in `leaving`.
+lighthouse.py calls `end_if_all_left` at each tick. The decision rests on these fields of JobState:
 
-The job is *finished* if one of its last members has reached the end of the training, and otherwise
-it is only stopped. The groups that still wait to join are told which of the two it is. How a
+    current     the current quorum
+    departed    maps each member that has said Goodbye to whether it held the weights then
+    leaving     the members that were asked to leave
+    suspects    maps each member that seems to have failed to the cause of the suspicion
+    round       the open failure round, if any; its `reports` are the members' answers so far
+
+The job is *finished* if a member of its final quorum has reached the end of the training. Otherwise
+the job is only *stopped*. The groups that still wait to join are told which of the two it is. How a
 restarted group learns where the training ends is another matter (ending.py).
 """
 
@@ -44,8 +49,8 @@ class JobEnd:
         if not self._has_everybody_gone():
             self._ends_at = None
             return []
-        # Members that have not said Goodbye may only have lost their links. They get time to come
-        # back and train on.
+        # A member whose link has closed without a Goodbye counts as gone, but may still be alive.
+        # Give such members time to come back and train on.
         if may_return(self._state):
             self._ends_at = self._ends_at or now + self._state.config.return_timeout_s
             if now < self._ends_at:
@@ -60,45 +65,48 @@ class JobEnd:
         if not state.current.members:
             # The last members have all left at one step boundary.
             return True
+        # This method runs after every message. So first try a cheap test, which rules out the end
+        # without iterating over the members.
         if self._gone_at_most() < len(state.current.members):
-            # Fast path: nearly every message gets here, so it must not iterate over the members.
             return False
-        # At least one member must have said Goodbye while it held the state. If all holders have
+        # At least one member must have said Goodbye while it held the weights. If all holders have
         # failed instead, the job has not ended, and founding.py decides how it goes on.
         if not any(state.departed.values()):
             return False
         members = state.current.member_ids
-        is_finished = any(map(self._has_finished, members))
+        is_job_finished = any(map(self._has_finished, members))
+        # A member is gone if it has said Goodbye, or seems dead. In a finished job, a member that
+        # still waits for the weights counts as gone too, since it has nothing left to train.
         return all(
             m in state.departed
             or state.suspects.get(m) in SIGNS_OF_DEATH
-            or (is_finished and self._lacks_state(m))
+            or (is_job_finished and self._waits_for_weights(m))
             for m in members
         )
 
     def _gone_at_most(self) -> int:
         """Return an upper bound on the number of members that are gone.
 
-        A member that is gone has departed, is a suspect, or has answered the round without state.
+        Every member that is gone is in at least one of the three collections that are counted here.
         """
         state = self._state
         reports = state.round.reports if state.round is not None else ()
         return len(state.departed) + len(state.suspects) + len(reports)
 
     def _has_finished(self, member: MemberId) -> bool:
-        """Return whether the member has said Goodbye with the state, and was not asked to leave.
+        """Return whether the member has said Goodbye with the weights, and was not asked to leave.
 
         That is taken to mean that its script has reached the end of the training, even if the
         Goodbye does not say so.
         """
-        has_left_with_state = self._state.departed.get(member, False)
-        return has_left_with_state and member not in self._state.leaving
+        has_left_with_weights = self._state.departed.get(member, False)
+        return has_left_with_weights and member not in self._state.leaving
 
-    def _lacks_state(self, member: MemberId) -> bool:
-        """Return whether the member has answered the open round without state.
+    def _waits_for_weights(self, member: MemberId) -> bool:
+        """Return whether the member has said in the open failure round that it has no weights.
 
-        At the job's end this means that it joined with the last vote, and nobody was left to send
-        it the state.
+        At the job's end this happens as follows. The vote on the final step lets a joiner in. The
+        other members then leave, so nobody sends the weights to the new member.
         """
         report = self._state.round.reports.get(member) if self._state.round is not None else None
         return report is not None and not report.has_state
@@ -110,32 +118,34 @@ class JobEnd:
         out: list[Effect] = []
         members = state.current.member_ids if state.current is not None else ()
         finishers = OrderedSet(m.replica_id for m in members if self._has_finished(m))
-        # Groups that finished before the others are not in `members`: a Grant has removed them.
+        # A group may have finished while the others trained on. It is no longer in `members`.
         earlier_finishers = state.ending.finished
-        # If none of the last members has finished, the job counts as stopped, and not as finished.
+        # The worker book needs the finished groups to refuse restarts that come too late. Without
+        # `finishers` the job is only stopped, and the book gets no groups, not even earlier ones.
         self._workers.job_ended([*finishers, *earlier_finishers] if finishers else (), now)
-        # A joiner whose group has finished belongs to a script that trains a second time. It stays
-        # a joiner, and waits for the other groups to begin again too. Everybody else who waits to
-        # get the state is refused, since the job is over.
+        # The job is over, so refuse the joiners and members that still wait for the weights.
+        # The exception is a joiner whose own group has finished: its script trains a second time.
+        # It stays a joiner, and waits for the other groups to begin again too.
         all_finishers = {*finishers, *earlier_finishers}
-        waiting = [member for member in self._joiners if member.replica_id not in all_finishers]
-        waiting += [
+        refused = [member for member in self._joiners if member.replica_id not in all_finishers]
+        refused += [
             member
             for member in members
-            if member not in state.departed and self._lacks_state(member)
+            if member not in state.departed and self._waits_for_weights(member)
         ]
-        out += self._roster.send(JOB_FINISHED if finishers else ENDED_MEANWHILE, waiting)
+        out += self._roster.send(JOB_FINISHED if finishers else ENDED_MEANWHILE, refused)
         for member in state.known_members:
-            # A connected member stays watched, since it may still send messages.
+            # Stop watching the disconnected members only. A connected one may still send messages.
             if not self._roster.is_connected(member):
                 self._detector.forget(member)
-        for member in waiting:
+        for member in refused:
             self._joiners.discard(member)
         ended_history = state.history
-        # The state of every quorum that this history has issued is obsolete now.
+        # The weights of all quorums of this history (`issued`) are obsolete now.
         state.mark_obsolete(state.issued)
         out += self._founding.forget_history(keep=tuple(self._joiners))
-        # `forget_history` has reset these two fields, but the journal must say which history ended.
+        # `forget_history` has cleared `history` and `ended`. Set both, because the journal must say
+        # which history has ended.
         state.history = ended_history
         state.ended = True
         return [

@@ -1,8 +1,9 @@
 """Reads the groups' states from a job's raw status, since the job's events do not tell everything.
 
-The *chronicle* (chronicle.py) derives each group's state from the events. summary.py corrects it
-with the states found here. The raw status, called `job`, is the lighthouse's present state. The
-header of summary.py explains its entries.
+A group's *state* is one word for people, such as TRAINING or FAILED. The *chronicle* (chronicle.py)
+derives each group's state from the events. summary.py corrects the chronicle with the states found
+here. The raw status, called `job`, is what the lighthouse knows of the job right now. The header of
+summary.py explains its entries.
 """
 
 from collections.abc import Mapping
@@ -26,39 +27,43 @@ def known_states(
 
     `present` has the rows of the connected groups, by name.
     """
-    # The job waits for these groups, because they may hold its state. A missed group can be in
-    # `present` too: its process may be stuck or silent while its connection stays open.
+    # A group is *missed* if the job waits for it, because it may hold the job's weights.
     missed = dict.fromkeys(row["group"] for row in job["missed"])
-    # These sources set a group's state, and a later source overrides an earlier one:
-    #     for a missed group     `missed`, the strangers
-    #     for any other group    the agents, the strangers, `present`
-    # A group that ends up with None is left out of the result, and keeps its state from the events.
+    # Four loops fill `states`, and a later loop overwrites what an earlier one has set. A group
+    # that ends up with None is left out of the result, and keeps its state from the events.
     states: dict[str, GroupState | None] = {}
     for name in missed:
-        # If the events show the group as dead, keep that state, which tells more than SILENT.
-        if name not in chronicle.groups or chronicle.groups[name].state not in DEAD_STATES:
+        # A missed group is SILENT, unless the events show it as dead, which tells people more.
+        is_dead = name in chronicle.groups and chronicle.groups[name].state in DEAD_STATES
+        if not is_dead:
             states[name] = GroupState.SILENT
     for name, report in job.get("agents", {}).get("groups", {}).items():
         if name in chronicle.groups and name not in missed:
             states[name] = _state_by_agents(report, chronicle.groups[name].state)
+    # A *stranger* is a group that holds weights, but is not in the quorum.
     for row in job["strangers"]:
-        # `job["choice"]` is "" unless the operator has to choose between rival training states.
+        # `job["choice"]` is a text that asks the operator which of the rival weights to keep. It is
+        # "" if there is nothing to choose.
         is_rival = job["choice"] and row.get("is_training")
         states[row["group"]] = GroupState.RIVAL if is_rival else GroupState.WAITING
     for name, row in present.items():
+        # Skip a missed group even though it is connected: its process may be stuck or silent.
         if name not in missed and not job["ended"]:
             states[name] = _state_of(row)
     return {name: state for name, state in states.items() if state is not None}
 
 
 def _state_by_agents(report: Row, by_events: GroupState) -> GroupState | None:
-    """Return a group's state by its agents' reports, or None to keep the state `by_events`."""
+    """Return the state that a group's agents report, or None to keep the state from the events.
+
+    `by_events` is the group's state according to the events.
+    """
     if report["exit_code"] is None:
-        # The group has not ended. If its agents see steps while the events say that it is still
-        # starting, its script has no Manager.
+        # The group has not ended. A script without a Manager never joins the job, so the events
+        # keep showing its group as STARTING. Its agents see its optimizer steps all the same.
         lacks_manager = report["step"] is not None and by_events is GroupState.STARTING
         return GroupState.RUNNING if lacks_manager else None
-    # The group has ended. Its exit code decides how, unless the events have told that already.
+    # The group has ended. If the events already say how, keep that. Otherwise go by the exit code.
     if by_events in (GroupState.FINISHED, GroupState.LEFT, GroupState.FAILED):
         return None
     return GroupState.LEFT if report["exit_code"] in (CODE_OK, CODE_DRAINED) else GroupState.FAILED
