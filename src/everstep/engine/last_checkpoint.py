@@ -1,11 +1,14 @@
 """Writes the checkpoint at the end of a job, if that is this group's task.
 
-`Engine.end` calls this as the group leaves the job. The *writer* is the first of the groups that
-made the last step and are still there. A group writes nothing in these cases:
+`Engine.end` calls this as the group leaves the job. Only one group writes, the *writer*. Of the
+groups that made the most recent step and are still in the quorum, the writer is the first.
 
-- It has left on request while the others train on, or was ended because they have finished the job.
-  Both set `others_stay`.
-- It is *torn*: a transfer that was broken off has left it with only pieces of the job's state.
+A group never writes in these three cases. The flag `replica.others_stay` marks the first two.
+
+- The group was asked to leave, and the other groups train on.
+- The group was told to end, because the other groups have finished the job.
+- The group is *torn*: a transfer that was broken off has left it with only pieces of the job's
+  training state.
 """
 
 from everstep.engine.live_state import LiveState
@@ -15,7 +18,7 @@ from everstep.engine.recovering import Recovery
 
 
 class LastCheckpoint:
-    """This rank's part in the checkpoint of `step`, the last step that it knows of."""
+    """This rank's part in the checkpoint of `step`, the most recent step that it knows of."""
 
     def __init__(
         self,
@@ -35,13 +38,15 @@ class LastCheckpoint:
     def write_before_leaving(self) -> None:
         """Write the checkpoint early, while this group is still a member of the quorum.
 
-        Use this if the quorum has groups that have returned after a failure. Their loops may run
-        past the job's end, so they wait in a further step until the older groups have finished and
-        left (core/lighthouse/ending.py). That does not set `others_stay` here. If this group dies
-        while it writes, they still hold the state.
+        This is for a quorum in which some group has returned after a failure. Such a group's loop
+        may run past the job's end. The returned group then waits in its next step until the older
+        groups have left (core/lighthouse/ending.py).
+
+        Writing before leaving makes use of that wait. If the writer dies while it writes, the
+        returned group is still there, and holds the training state.
         """
-        # A group of several ranks keeps the writer that was chosen at the last step. The quorum may
-        # still change, so if its ranks chose again now, they could choose different writers.
+        # A group of several ranks keeps the choice that it made at the most recent step. The quorum
+        # may still change, so if the ranks chose again now, they could choose different writers.
         if self._presence.group_size == 1:
             self._choose_writer_again()
         with self._presence.timekeeper.section("checkpoint"):
@@ -54,12 +59,12 @@ class LastCheckpoint:
         self._write()
 
     def _choose_writer_again(self) -> None:
-        """Choose the writer. The group that was chosen at the last step may have left since."""
+        """Choose the writer. The group chosen at the most recent step may have left since."""
         if self._is_torn:
             return
         is_first = self._main_rank.participating_rank(self._presence) == 0
-        # `checkpoints` learns who writes only through `step_committed`, so this reports the last
-        # step a second time. With `is_due=False` that asks for no periodic save.
+        # Only `step_committed` can tell `checkpoints` whether this group is the writer. So report
+        # the step a second time. `is_due=False` keeps this call from asking for a periodic save.
         self._live_state.checkpoints.step_committed(self._step, is_due=False, is_first=is_first)
 
     def _write(self) -> None:

@@ -3,8 +3,8 @@
 Each of these trainers believes that it trains alone. So it needs a loader that yields only this
 replica group's batches, and a way to let one group write checkpoints for all.
 
-The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
-*main* process, which saves and logs. If the first group dies, the next one takes its place.
+The *first* group is the lowest-ranked of the groups that made the most recent step. Its rank 0 is
+the *main* process, which saves and logs. If the first group dies, the next one takes its place.
 """
 
 import functools
@@ -72,11 +72,12 @@ def write_on_main(
 ) -> None:
     """Call `write` in the main process, while the other groups wait. All groups call this together.
 
-    The others stop waiting after SHARE_TIMEOUT_S (engine/evaluation.py). If the first group dies
-    meanwhile, the next one writes, and the rest do not wait for that second try.
+    The other groups wait for at most SHARE_TIMEOUT_S (engine/evaluation.py). If the first group
+    dies meanwhile, the next group writes instead. Nobody waits for that second try.
 
-    The trainers write only in the process that they take for the main one, and that may have just
-    changed. So `set_main(True)` tells the trainer right before `write`.
+    A trainer writes only if it believes that it runs in the main process. `set_main` tells the
+    trainer whether it does. A group may have only just become the first, so `set_main(True)` is
+    called right before `write`.
     """
 
     def write_if(is_main: bool) -> bool:
@@ -87,14 +88,16 @@ def write_on_main(
         return is_main
 
     def write_if_first() -> bool:
-        # If the first group does not answer, `run_in_first_group` calls this function in every
-        # other group. Only one of them may write.
         return write_if(is_main=manager.participating_rank() == 0)
 
+    # This calls `write_if_first` in the first group, and returns the result in all groups. If no
+    # result comes, every other group calls `write_if_first` itself. Only one of them may write,
+    # which is why that function checks the group's rank.
     is_written = engine_of(manager).run_in_first_group(write_if_first)
-    # A dead group keeps `participating_rank` 0 until the lighthouse notices the death, so perhaps
-    # nobody has written. `manager.is_main` is up to date: `run_in_first_group` has just made the
-    # lowest-ranked survivor the main one.
+    # Suppose that the first group has died, and the lighthouse has not noticed yet. The dead group
+    # then still has `participating_rank` 0, so no survivor has written above. But before it
+    # returns, `run_in_first_group` sets `manager.is_main` in the lowest-ranked survivor. That
+    # survivor writes now.
     if not is_written and manager.is_main:
         write_if(is_main=True)
 
@@ -146,7 +149,8 @@ class ReplicaGroupLoader:
 
         Suppose that a trainer wants 4 batches for a step, and the epoch has only 2 left. Asking for
         a third would end the iterator for good. But that step may abort, or commit without the
-        samples of a group that has died. The epoch then has more batches, and needs its iterator.
+        samples of a group that has died. The lost samples are then drawn again in the same epoch,
+        so the iterator must still work.
         """
         for batch in epoch:
             yield batch
@@ -160,8 +164,8 @@ class ReplicaGroupLoader:
     def position(self) -> dict[str, Any]:
         """Return the job's position in the data, for a checkpoint.
 
-        The sampler's "contributors" are the groups that made the last step. That list is left
-        empty, since the job may resume with other groups.
+        The sampler's "contributors" are the groups that made the most recent step. That list is
+        left empty, since the job may resume with other groups.
         """
         return self._sampler.state_dict() | {"contributors": []}
 
@@ -207,10 +211,7 @@ class ReplicaGroupLoader:
 
     @property
     def is_at_end(self) -> bool:
-        """Whether the current step has drawn the last batches of the epoch.
-
-        Once that step has committed, this means that the epoch is over.
-        """
+        """Whether the epoch's last batch is drawn. The epoch is over once that step commits."""
         return self._sampler.is_at_end
 
 

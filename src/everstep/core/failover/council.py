@@ -13,7 +13,8 @@ rules are V1 to V11 of docs/protocol.md. This file adds what Raft leaves to its 
     forcing       One agent takes the lead of a council that has lost its majority (forcing.py).
 
 Agents send each other *letters* (letters.py). To poll an agent is to send it a `View`, which says
-what the sender knows of its council. The answer is a `View` too.
+what the sender knows of its council. The answer is a `View` too. In both, `asked_at` is the address
+that was polled.
 
 Each *entry* of Raft's log holds the voters, and the lighthouse's journal *record* of the job.
 
@@ -106,11 +107,13 @@ class Council:
         self.voters: tuple[Peer, ...] = ()
         self.phase = JobPhase.NEW
         self._position: Position = (0, 0)
-        # The latest term in which this agent has led, and the agents that it heard in that term.
+        # The latest term in which this agent has led.
         self._last_led_term = 0
+        # For use as the leader: which agents answer, and which of them are volunteers.
         self._attendance = Attendance((), now)
         # When a leader was last known.
         self.leader_known_at = now
+        # For use without a leader: which voters have answered since then, and which are dead.
         self._roll_call = RollCall()
 
     @property
@@ -187,6 +190,8 @@ class Council:
         self._position = position
         self.voters = voters
         self.phase = phase
+        # An address is *stable* if its port is that of an endpoint. Only such an address is worth
+        # keeping, since an agent that restarts on that node listens there again.
         self._voter_addresses = self._endpoints.add_stable_addresses(
             self._voter_addresses, tuple(voter.address for voter in voters)
         )
@@ -225,7 +230,7 @@ class Council:
         sender = letter.sender
         if sender.id == self.me.id:
             # This agent has polled itself, under another of its addresses.
-            self.search.note_own_address(view.asked_at)
+            self.search.note_own_address(address=view.asked_at)
             return []
         if view.is_answer:
             self._track_other_jobs(view)
@@ -243,7 +248,8 @@ class Council:
                 out += self._change_voters(now, just_heard=sender)
         elif not self.id:
             # We have no council, and the sender has none that we would join.
-            self.search.note_empty(view.asked_at if view.is_answer else sender.address)
+            address = view.asked_at if view.is_answer else sender.address
+            self.search.note_empty(address)
         if not view.is_answer:
             answer = self._view(view.asked_at, is_answer=True)
             out.append(self._post(sender.address, to="", body=answer))
@@ -273,6 +279,7 @@ class Council:
         trains = view.phase is JobPhase.TRAINS
         has_leader = view.leader is not None
         is_alive = trains or has_leader
+        # `finished_with` is the id of a council with which this node has already finished the job.
         if council in ("", self._config.finished_with) or not is_alive:
             return False
         if not self._endpoints.is_of_this_job(view):
@@ -369,11 +376,11 @@ class Council:
         record. Only voters have a record, since Raft sends entries only to them.
         """
         entry = self.raft.entry
-        has_record = is_ordered and self.me in self.voters
-        if not has_record:
+        keeps_record = is_ordered and self.me in self.voters
+        if not keeps_record:
             entry = Entry(is_record_lost=self.phase is JobPhase.TRAINS)
-        # The former voters may never have heard of this agent, and then would not poll it. So they
-        # go into `absent`, whose addresses the leader polls.
+        # The former voters may never have heard of this agent, and then would not poll it. So this
+        # agent must invite them. A leader invites the addresses in the entry's `absent`.
         lost = tuple(address for address in self._voter_addresses if address != self.me.address)
         entry = msgspec.structs.replace(
             entry, absent=self._endpoints.add_stable_addresses(entry.absent, lost)
@@ -430,10 +437,10 @@ class Council:
             successors = self._successors(now)
             staying = [peer for peer in successors if peer in current]
             wanted = [self.me, *(staying or successors[:1])]
+        # `next_voters` makes one change toward `wanted`: it removes one voter, or appends one.
         voters = next_voters(current, wanted, {self.me, *self._attendance.answering(now)})
         if voters is None:
             return []
-        # A change removes one voter or appends one.
         added = voters[-1] if len(voters) > len(current) else None
         if added is None or added == just_heard:
             return self._posts(self.raft.change_voters(voters, now))

@@ -11,14 +11,14 @@ A process outside the quorum must drop its state only in these cases:
 - The state is *obsolete*: the job has finished with it, the operator has given it up, or the job
   resumes from a checkpoint that has all its steps.
 
-Otherwise the process is a *stranger*: it keeps its state, trains on if it can, and repeats its
-Hello. No new history begins meanwhile. What follows depends on the *served* state, which is the
-state of the lighthouse's current quorum:
+Otherwise the process is a *stranger*. The lighthouse refuses its Hello, but the stranger keeps its
+state, trains on if it can, and says Hello again. No new history begins meanwhile. What follows
+depends on the *served* state, which is the state of the lighthouse's current quorum:
 
 - If a connected member holds the served state, the served state and the strangers' state are
   *rivals*. The operator chooses between them (rivals.py).
-- If none does, the lighthouse *adopts* the strangers' newest quorum: it makes that quorum the
-  current one in its record (strangers_quorum.py).
+- If no connected member holds it, the lighthouse *adopts* the strangers' newest quorum: it makes
+  that quorum the current one in its record (strangers_quorum.py).
 
 States are compared by their *branch*, the sequence of quorums that led to them (core/branches.py).
 `a.continues(b)` means that a is b, or b with later quorums added. JobState has two branches. If the
@@ -164,7 +164,9 @@ class Strangers:
         state = self._state
         if any(obsolete.continues(branch) for obsolete in state.obsolete_branches):
             return True
-        if state.has_issued(hello.lighthouse, branch.newest):
+        # `hello.lighthouse` is the id of the record under which the process was last welcomed.
+        is_quorum_known = state.has_issued(hello.lighthouse, branch.newest)
+        if is_quorum_known:
             return state.is_state_given_up or self._is_in_checkpoint(hello, branch)
         return self._is_unknown_state_given_up(hello.report.member.replica_id)
 
@@ -175,8 +177,8 @@ class Strangers:
         obsolete.
         """
         # The operator gives state up with `everstep new-history`. Until the new history begins,
-        # that order covers every group. The exception is an order that this lighthouse process has
-        # only read from the journal: if the journal is old, the group's state may be newer.
+        # that order covers every group, provided that this very lighthouse process received it. An
+        # order that was read from the journal may be old, and the group's state may be newer.
         if self._state.is_state_given_up and self._was_told_to_give_up:
             return True
         # Once the new history has begun, the order covers only the groups that were absent when the
@@ -193,8 +195,8 @@ class Strangers:
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
         elif branch.history == state.history:
-            # The process belongs to the current history. The checkpoint is where that history
-            # began, so the process's steps come after the checkpoint.
+            # The process belongs to the current history. That history began at the checkpoint, so
+            # the checkpoint has none of the steps that the process has made in it.
             return False
         else:
             # The process belongs to another history. Take the step at which the current one began.
@@ -240,7 +242,8 @@ class Strangers:
         state.are_holders_unknown = False
         peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
         are_new = [state.note_missed(group, now, branch) for group in (name, *peers)]
-        # `note_missed` leaves an existing entry as it is, but this group's branch may have changed.
+        # Overwrite this group's own entry, since its branch may have changed. `note_missed` only
+        # adds entries, and returns whether it has added one.
         state.missed[name] = Missed(now, branch)
         return [state.persist(), *out] if any(are_new) else out
 
@@ -289,6 +292,7 @@ def _branch_of(hello: Hello) -> Branch | None:
     quorum_id = hello.report.quorum_id
     if lineage is None or quorum_id is None:
         return None
-    # The Hello's *gaps* are the ranges of quorum ids that the lighthouse has skipped. `up_to` drops
-    # the gaps that end after this quorum, so that holders of the same state get equal branches.
+    # Each restart of the lighthouse skips a range of quorum ids, a *gap*. Two processes may hold
+    # the same state, while only one of them has heard of a later restart and its gap. Both must get
+    # equal branches, so `up_to` drops the gaps that come after the process's quorum.
     return Branch(hello.lighthouse, lineage.history, quorum_id, hello.gaps).up_to(quorum_id)
