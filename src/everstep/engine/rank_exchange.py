@@ -25,8 +25,8 @@ class RankExchange:
     def exchange(self, name: str, value: bytes) -> list[bytes]:
         """Return the `value` of every rank. All pass the same `name`, and a new one in each call.
 
-        Raises GroupFailed if a rank is lost or does not answer within WAIT_MAX_S, and
-        StepInterrupted if the group is evicted meanwhile.
+        Raises GroupFailed if a rank is lost or does not answer within WAIT_MAX_S. Raises
+        StepInterrupted if the group is evicted meanwhile, and GroupDrained if it has left the job.
         """
         presence = self._presence
         # The siblings are the group's other ranks. A group of one rank has none.
@@ -34,7 +34,7 @@ class RankExchange:
             return [value]
         began_at = time.monotonic()
         with presence.changed:
-            evictions = presence.replica.evictions
+            evictions_before = presence.replica.evictions
         has_warned = False
 
         def check_wait() -> None:
@@ -43,7 +43,7 @@ class RankExchange:
             with presence.changed:
                 if presence.replica.has_left:
                     raise GroupDrained
-                if presence.replica.evictions != evictions:
+                if presence.replica.evictions != evictions_before:
                     raise _Interrupted
             waited_s = time.monotonic() - began_at
             if waited_s > WAIT_MAX_S:
@@ -62,8 +62,11 @@ class RankExchange:
         except _Interrupted:
             raise StepInterrupted("this group has lost its place in the job") from None
         except GroupFailed:
-            # A sibling that has raised GroupDrained here looks lost to the ranks that come later.
+            # If another error has ended this group's part in the job, `check` raises that error.
             presence.check()
+            # Suppose that the group has left the job, so a sibling has raised GroupDrained and has
+            # exited. This rank then calls `gather`, which reports the sibling as lost. But nothing
+            # has failed, so this rank raises GroupDrained too.
             if presence.replica.has_left:
                 raise GroupDrained from None
             raise

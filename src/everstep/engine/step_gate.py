@@ -68,9 +68,11 @@ class StepGate:
         return self._are_joiners_waiting or self._was_left_out
 
     def ends_iteration(self) -> bool:
-        """Return whether the next step begins an iteration of the script's loop.
+        """Return whether an iteration of the script's loop ends with the most recent step.
 
-        If the entrances do not tell, the answer comes from the order in which the optimizers step.
+        The most recent step is the one that `step_made` has counted, even if its vote is still to
+        come. The entrances give the answer if they can. Otherwise it comes from the order in which
+        the optimizers step.
         """
         by_entrances = self.entrances.ends_iteration()
         return self.turns.ends_iteration() if by_entrances is None else by_entrances
@@ -102,8 +104,9 @@ class StepGate:
     def give_up_entrance(self) -> bool:
         """Stop awaiting an entrance, and return whether the caller must now begin the step.
 
-        The Engine calls this when the script is about to reduce or vote. If the step is still put
-        off then, the expected entrance has not come.
+        The Engine calls this when the script is about to reduce or vote. Usually this group awaits
+        no entrance by then, and there is nothing to do. Otherwise the expected entrance has failed
+        to come, and this group must either begin the step or sit it out.
         """
         if not self.awaits_entrance:
             return False
@@ -119,7 +122,7 @@ class StepGate:
         return False
 
     def left_out_between_votes(self) -> None:
-        """Sit out the rest of the iteration, unless the next step begins a new one."""
+        """Sit out the rest of the iteration. If the iteration has just ended, do nothing."""
         if not self.ends_iteration() and not self.sits_out:
             self._steps_to_sit_out = SIT_OUT_STEPS_MAX
 
@@ -145,7 +148,11 @@ class StepGate:
         )
 
     def left_out_in_vote(self) -> None:
-        """Sit out until `step_decided` finds that the iteration has ended, which may be at once."""
+        """Sit out the rest of the iteration.
+
+        The Engine calls `step_decided` next. If this step has ended the iteration, that call stops
+        the sitting out at once.
+        """
         self._steps_to_sit_out = SIT_OUT_STEPS_MAX
 
     def step_decided(self, decision: StepResult) -> None:

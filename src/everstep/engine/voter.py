@@ -29,8 +29,8 @@ from everstep.engine.vote import END_OF_STEP, decode_vote, encode_vote
 class AttemptRecord:
     """What the Stepper gathers during one attempt at a step, for the ballot and the result."""
 
-    # A *header* tells all members which samples each has drawn (header.py). One is reduced with the
-    # step's first reduction, and one with each backward pass.
+    # A *header* tells all members which samples each has drawn (header.py). Each backward pass has
+    # one header. A step that does not begin with a backward pass has one more, at its start.
     headers: list[StepHeader] = dataclasses.field(default_factory=list)
     # The digest of the weights that the step began with, once it is computed.
     weights: int | None = None
@@ -71,31 +71,35 @@ class Voter:
     ) -> None:
         """Hand in this rank's ballot. If that completes this group's vote, exchange the votes.
 
+        In a group of several ranks, only rank 0 exchanges the votes.
+
         `begun` identifies the attempt, and `journal` holds its reductions. The machine sets
         `must_be_no` if the quorum is too small. Raises StepInterrupted if a collective fails.
         """
         objection = attempt.objection
         if must_be_no and not objection:
+            # Partial members do not count towards min_replicas.
             _, whole = self._along.without_partial_members(quorum)
             objection = f"{len(whole.members)} replica groups are fewer than min_replicas"
+        # A *standing* says how far a partial member has got with copying the state.
         standing = self._along.before_vote(quorum)
         vote = self._cast_ballot(self._ballot(begun, attempt, journal, objection, standing))
         if vote is None:
             return
         self._presence.timekeeper.wait_for_vote()
         numbers = encode_vote(vote, self._comparison.settings())
-        group = self._presence.process_group
-        # `vote.standing` says how far this group has copied the state. It is None unless the quorum
-        # has partial members.
+        process_group = self._presence.process_group
+        # The exchange takes the minimum of each number over all members. If the quorum has partial
+        # members, the vote has a standing, and the exchange also collects every member's standing.
         if vote.standing is None:
-            ended = decode_vote(quorum.id, group.least(END_OF_STEP, numbers))
+            ended = decode_vote(quorum.id, process_group.least(END_OF_STEP, numbers))
         else:
-            minimum, standings = group.least_and_each(END_OF_STEP, numbers, vote.standing)
+            minimum, standings = process_group.least_and_each(END_OF_STEP, numbers, vote.standing)
             ended = decode_vote(quorum.id, minimum, standings)
         self._presence.feed(ended)
 
     def _cast_ballot(self, ballot: Ballot) -> VoteCast | None:
-        """Give the machine the ballot. Return the group's vote if this rank must issue it now."""
+        """Give the machine the ballot. Return the group's vote if this rank must send it now."""
         vote: VoteCast | None = None
 
         def cast_ballot(_now: float) -> list[Effect]:
@@ -118,16 +122,18 @@ class Voter:
         first_unit = journal.needed_units[0]
         contributions = merge_headers(attempt.headers)
         assert first_unit.issued_in is not None
-        # The digest covers the quorum in which each unit was reduced, and who contributed what.
-        digest = journal.made_by()
+        # `made_by` says in which quorum each unit was reduced. Each header then adds which samples
+        # the members have contributed.
+        samples_digest = journal.made_by()
         for header in attempt.headers:
-            digest = header.digest(digest)
+            samples_digest = header.digest(samples_digest)
         return Ballot(
             objection=objection,
             reduced_in=first_unit.issued_in,
             contributors=len(contributions),
-            samples=digest,
+            samples=samples_digest,
             weights=attempt.weights or self.weights_digest(begun),
+            # A digest of how much each member has drawn. The ranks of a group must agree on it.
             shares=contributions.shares() if self._presence.group_size > 1 else b"",
             ends_iteration=self._ends_iteration(),
             standing=standing,

@@ -72,11 +72,12 @@ class RankBlocks:
     def update_slot(self) -> None:
         """Work out this rank's slot and number of blocks from the members of the step at hand."""
         members, me = self._engine.members()
-        # The groups in the order of their slots: first those that made the latest committed step,
-        # even if they have died since, and then the new members.
+        # `groups` is in the order of the slots. The *contributors* come first: the groups that made
+        # the latest committed step, even if they have died since. The new members follow.
         groups = slots_of(self._progress.contributors, members)
         if me not in groups:
-            # This group has just been left out of the quorum. What it draws now will not count.
+            # This group has no slot: it is left out of the quorum, and is not a contributor either.
+            # What it draws now will not count.
             return
         share = self.share
         slot = groups.index(me) * share.total + share.number
@@ -134,17 +135,21 @@ class RankBlocks:
             return 0
 
         # With `global_batch_size`, a step in which a group has died commits too few blocks. The
-        # missing blocks are *owed*, and the epoch's remaining steps take *extra* blocks to make up
-        # for them. Owed and extra blocks are counted per rank: in groups of 4 ranks, an `extra` of
-        # 1 adds 4 blocks to a step.
-        def batches_in_step(extra: int) -> int:
-            step_blocks = usual_blocks + extra * self.share.total
+        # missing blocks are *owed*. The epoch's remaining steps make up for them, by taking *extra*
+        # blocks beyond `usual_blocks`.
+        #
+        # All ranks of a group must draw equally often, so extra blocks come in sets, with one block
+        # for each share. In groups of 4 shares, a set has 4 blocks.
+        def batches_in_step(extra_sets: int) -> int:
+            step_blocks = usual_blocks + extra_sets * self.share.total
             return max(1, blocks_for_slot(slot, slots, step_blocks))
 
-        # With 7 owed and 5 steps left, 3 smaller steps take 1 extra, and 2 larger steps take 2.
-        extra, larger_steps = divmod(self._progress.owed_blocks_per_rank(self.share), steps)
+        # Spread the owed sets evenly. With 7 sets and 5 steps, 3 smaller steps take one set each,
+        # and 2 larger steps take two sets each.
+        owed_sets = self._progress.owed_blocks_per_rank(self.share)
+        sets, larger_steps = divmod(owed_sets, steps)
         smaller_steps = steps - larger_steps
-        return smaller_steps * batches_in_step(extra) + larger_steps * batches_in_step(extra + 1)
+        return smaller_steps * batches_in_step(sets) + larger_steps * batches_in_step(sets + 1)
 
     # ---- from the loader to the script
 
@@ -166,10 +171,11 @@ class RankBlocks:
         is_beyond = self._is_beyond(number, epoch)
         if is_beyond and not self._prefetched:
             return None
-        # A block beyond the epoch's end gets here while the loader still has earlier batches to
-        # deliver. Returning None would end the loader's iterator too soon: a step with one of those
-        # batches may abort, and the epoch then needs more batches. So the loader gets the block as
-        # a filler. `_prefetched` records a filler as `[]`, which makes `accept` drop its batch.
+        # Suppose that the block is beyond the epoch's end, but the loader still has earlier batches
+        # to deliver. A step with one of those batches may abort, and the epoch then needs more
+        # batches. So it is too soon to return None, which would end the loader's iterator. The
+        # loader gets the block as a filler instead. `_prefetched` records a filler as `[]`, which
+        # makes `accept` drop its batch.
         self._prefetched.append([] if is_beyond else block)
         return block
 

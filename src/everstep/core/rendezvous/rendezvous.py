@@ -106,7 +106,8 @@ class RendezvousMachine:
         self._round = CurrentRound(config, self._roster)
         self._rounds = Rounds(config, self._roster, self._round)
         self._restoration = Restoration(config, self._round, self._rounds)
-        # While its `deadline` is set, nodes from before a restart of the lighthouse are awaited.
+        # After a restart of the lighthouse, the machine waits for its earlier nodes to reconnect.
+        # The window's `deadline` is set during that wait.
         self._return_window = ReturnWindow()
         # Its `message` is None while the rendezvous is open.
         self._closure = Closure(self._roster, config.closed_kept_s)
@@ -166,6 +167,7 @@ class RendezvousMachine:
         if not self._awaits_returns and self._seats is not None:
             deadlines.append(self._seats.next_deadline())
         earliest = min((at for at in deadlines if at is not None), default=None)
+        # If the next call comes well after this deadline, the lighthouse itself was paused.
         self._own_pauses.expect_call(earliest)
         return earliest
 
@@ -276,8 +278,9 @@ class RendezvousMachine:
     def _on_leave(self, node: Node, reason: str, now: float) -> list[Effect]:
         out = self._remove(node, f"it left: {reason}" if reason else "it left", now)
         if self._exclusions.why_excluded(node.spec.machine_name):
-            # An excluded node will not be back, so a node of another group may replace it at once.
-            # Such a node is sent only to a vacancy of a certain age, so backdate this vacancy.
+            # Normally a vacancy stays open for a while, to give the group's own node time to come.
+            # Only then may a node of another group fill it. But an excluded node will not come
+            # back. So record the vacancy as infinitely old, which lets it be filled at once.
             self._vacancies.set_lacking(
                 self._config.group, self._rounds.recount_lacking(), now=-math.inf
             )
@@ -442,8 +445,8 @@ class RendezvousMachine:
             return []
         is_spare = not self._rounds.recount_lacking()
         if is_spare:
-            # This group does not need the node, so the node may also go to a group that has no
-            # nodes yet. `claim` considers only groups with a vacancy, so give each such group one.
+            # A spare may also go to an *unused* group, which has no nodes yet. Record a vacancy for
+            # each unused group, since `claim` below chooses only among groups with a vacancy.
             self._vacancies.open_unused(node.spec.groups_to_choose_from, node.spec.min_nodes, now)
         needed_in = self._vacancies.claim(group, node.spec.last_call_s, now)
         if needed_in is None:
@@ -474,7 +477,7 @@ class RendezvousMachine:
         if self._closure.message is not None:
             return []
         self._closure.message = closed
-        # A closed rendezvous lacks no nodes. With a count of 0, the time does not matter.
+        # A closed rendezvous lacks no nodes. `set_lacking` ignores `now` if `lacking` is 0.
         self._vacancies.set_lacking(self._config.group, lacking=0, now=0.0)
         return self._rounds.close(closed)
 
