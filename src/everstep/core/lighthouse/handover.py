@@ -1,7 +1,8 @@
 """Says how long a job's last members put off leaving, so that another group can take over.
 
-The job ends when its last members leave, unless a *successor*, a group that joins in time, takes
-over their state. proposals.py asks here before it lets them go (rule G5 of docs/protocol.md).
+A *leaver* is a member that was asked to leave. When all members are leavers, they are the job's
+*last members*. The job ends with them, unless a *successor*, a group that joins in time, takes over
+their state. proposals.py asks here before it lets them go (rule G5 of docs/protocol.md).
 """
 
 from everstep.core.lighthouse import leaving
@@ -17,9 +18,9 @@ class Handover:
         # drains.py sets the time.
         self.successor_deadline: float | None = None
         # If a joiner is connected but cannot be proposed yet, the last members stay until this time
-        # instead. It is None before and after that wait.
+        # instead. It is None before and after this *wait for joiners*.
         self._joiners_deadline: float | None = None
-        # That wait happens only once. This is set when it begins.
+        # The wait for joiners happens only once. This flag is set when the wait begins.
         self._has_awaited_joiners = False
 
     def next_deadline(self) -> float | None:
@@ -27,31 +28,35 @@ class Handover:
         return min((until for until in waits if until is not None), default=None)
 
     def extend_deadline(self, seconds: float) -> None:
-        """Wait longer for a successor. The wait for joiners must stay within the leavers' grace."""
+        """Give a successor more time to connect, because the lighthouse itself has been paused.
+
+        The wait for joiners is not extended, since it must end within the leavers' `drain_grace_s`.
+        """
         if self.successor_deadline is not None:
             self.successor_deadline += seconds
 
     def expire(self, now: float) -> None:
-        """End the waits whose time is up. If nobody is leaving, allow a new wait for joiners."""
+        """End the waits whose time is up."""
         if self.successor_deadline is not None and now >= self.successor_deadline:
             self.successor_deadline = None
         if self._joiners_deadline is not None and now >= self._joiners_deadline:
             self._joiners_deadline = None
         if not self._state.leaving:
+            # Nobody is leaving now. Future leavers get a wait for joiners of their own.
             self._has_awaited_joiners = False
 
     def expects_successor(self, now: float) -> bool:
         """Return whether a group may still get ready to take over from the last members.
 
-        The caller asks only while no joiner is ready to be proposed. The first call that finds a
-        joiner which may still enter begins the wait for joiners.
+        The caller asks only while no joiner is ready to be proposed. This method also begins the
+        wait for joiners.
         """
         peers = map(self._state.roster.of, self._state.joiners)
         joiners = (peer for peer in peers if peer is not None)
         # A joiner will not enter if it runs another release of Everstep (`kept_out_for`), or has
         # stopped trying to join (`stays_out_for`).
         if all(peer.kept_out_for or peer.heartbeat.stays_out_for for peer in joiners):
-            # No present joiner will enter, but a new group may connect until the deadline.
+            # There is no joiner that will enter, but a new group may connect until the deadline.
             return self.successor_deadline is not None
         # A joiner is connected but not ready, and may hang. So it gets a single short wait.
         if not self._has_awaited_joiners:

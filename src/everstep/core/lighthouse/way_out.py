@@ -32,9 +32,9 @@ class Rival(msgspec.Struct, frozen=True):
 def awaited_groups(state: JobState, now: float) -> dict[str, float]:
     """Return the missed groups that the job waits for, each with the time since it is missed."""
     if state.current is None:
-        # There is no quorum. `state.missed` lists the groups that may hold state, even connected
-        # ones: the strangers. A living stranger keeps repeating its Hello. So a stranger counts as
-        # missed here only once it has fallen silent.
+        # There is no quorum. Begin with `state.missed`, which lists the groups that may hold state.
+        # That list also has the strangers: groups that have said Hello with state, and were told to
+        # wait. A living stranger keeps repeating its Hello, so only a silent one is really missed.
         missed = {name: entry.since for name, entry in state.missed.items()}
         for name, stranger in state.strangers.items():
             if stranger.is_here(now):
@@ -55,8 +55,7 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
             continue
         if _has_newer_joiner(state, member):
             continue
-        # `unanswered` lists the members whose answers the round still needs. Suspects are normally
-        # taken off that list.
+        # `unanswered` lists the members whose answers the round still needs.
         is_answer_needed = member in state.round.unanswered
         # Skip a member from which the job needs nothing: another member has the state, and the
         # round can be decided without this one.
@@ -65,12 +64,13 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
         # A member has a return deadline until it first connects to this lighthouse.
         has_never_connected = member in state.return_deadlines
         is_suspect = cause is not None
-        # A suspect counts as missed only once the round has all the answers that it needs.
+        # A suspect is missed if the round is still open although no more answers are due. While
+        # answers are due, they may yet let the job go on without the suspect.
         if has_never_connected or (is_suspect and not state.round.unanswered):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
-            # A suspect whose training hangs still sends heartbeats, so its `heard_at` is recent.
-            # It counts as missed since the round opened.
+            # The member is missed since it fell silent, or at the latest since the round opened.
+            # A suspect whose training hangs never falls silent: it still sends heartbeats.
             missed[member.replica_id] = min(heard_at, state.round.opened_at)
     return missed
 
@@ -78,9 +78,10 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
 def _has_newer_joiner(state: JobState, member: MemberId) -> bool:
     """Return whether a newer process of the member's group waits to join.
 
-    founding.py takes such a joiner as proof that the old member is dead. A newer process that is
-    connected but has fallen silent is no longer a joiner. The job then keeps waiting for the old
-    member, so the group must be shown as missed.
+    Such a joiner is proof that the old member is dead (founding.py), so the group is not missed.
+
+    Exception: a newer process that falls silent is removed from `state.joiners`, even if it stays
+    connected. The job then waits for the old member again, and this function returns False.
     """
     if not state.roster.is_replaced(member):
         return False
@@ -99,13 +100,14 @@ def has_just_begun(state: JobState, now: float) -> bool:
             # The lighthouse cannot tell which groups hold the state, as after a damaged journal. So
             # it waits even if no group is missed by name.
             return True
-        # This lighthouse is a successor if an earlier one has served the job. Normally the epoch
-        # shows that: it begins at 1, and each restart raises it. If the journal is lost, the only
-        # sign is that groups arrive with state, as strangers.
+        # Groups have to find this lighthouse only if it succeeds one that has served the job.
+        # Normally the epoch shows that: it begins at 1, and each restart raises it. If the journal
+        # is lost, the only sign is that groups arrive with state, as strangers.
         is_successor = state.epoch > 1 or bool(state.strangers)
         return is_successor and bool(awaited_groups(state, now))
     # There is a quorum. A member has a return deadline until it connects to this lighthouse.
-    if not any(member in state.return_deadlines for member in state.known_members):
+    have_all_connected = all(member not in state.return_deadlines for member in state.known_members)
+    if have_all_connected:
         return False
     is_any_group_missed = bool(awaited_groups(state, now))
     is_nobody_connected = not state.roster.groups
@@ -165,9 +167,9 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
 
 def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
-    # A member and a stranger may have the same group name. `everstep keep NAME` then picks the
-    # stranger's state, so rivals.py omits that name from the `groups` of the members' state. If no
-    # name is left, there is no command to offer.
+    # `rival.groups` is empty if this is the quorum's state, and each holder has the same group
+    # name as some stranger (rivals.py). No command can be offered then, because
+    # `everstep keep NAME` would pick the stranger's state.
     if not rival.groups:
         return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"

@@ -101,9 +101,9 @@ class ReplicaState:
         self._waiting_for: str | None = None
         self._proposals = Proposals()
         # The newest quorums that it has heard of, including those that were only proposed. The
-        # lighthouse sends a new member list as a difference from one of these.
+        # lighthouse sends a new member list as a difference from one of these, called the *base*.
         self._known_quorums: dict[QuorumId, Quorum] = BoundedDict(LISTS_KEPT_MAX)
-        # The last quorum that it has left. It cannot go back, since the collectives are aborted.
+        # The quorum that it left most recently. It cannot go back: the collectives are aborted.
         self._left_quorum: QuorumId | None = None
 
         # -- Its step.
@@ -116,14 +116,14 @@ class ReplicaState:
         self.phase = Phase.RUNNING
         # Whether it has voted ok in this attempt. It is None until it has voted.
         self.vote: bool | None = None
-        # The quorum that its vote wants for the next step.
+        # A vote also names the quorum, such as a proposed one, that it wants for the next step.
         self.voted_for: QuorumId | None = None
         # The entry that extends the lineage if the step commits. It is fixed with the vote.
         self.tag: LineageEntry | None = None
         # A vote that has ended, but showed that the weights differ. Its outcome is applied only
         # after the members have worked out whose weights differ (the move Compare).
         self.deferred_vote: VoteEnded | None = None
-        # The reason for this group's latest vote of no. On a leader it may be a follower's reason.
+        # Why this group most recently voted no. On a leader, the reason may come from a follower.
         self.objection = ""
 
         # -- Failures.
@@ -137,9 +137,10 @@ class ReplicaState:
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # It holds no state, but may have voted: it has run along (P1), or has dropped weights that
-        # differed. Without this flag (`Report.has_dropped`), the lighthouse would conclude that
-        # this member has never voted, and that its quorum has therefore committed no step.
+        # Normally a member that reports no state has never voted in its quorum. A commit needs
+        # every vote, so the lighthouse concludes that the quorum has committed no step. This flag
+        # (sent as `Report.has_dropped`) marks the two exceptions: the member has run along (P1), or
+        # it has voted and then dropped its weights because they differed from the others'.
         self.may_have_voted_without_state = False
 
         self._init_end()
@@ -152,8 +153,8 @@ class ReplicaState:
         # Once asked to leave, it leaves at this time even if no step boundary has come.
         self._leave_deadline: float | None = None
         self.has_left = False
-        # It has returned after a failure, and all members that were there before it have finished
-        # the job. So it leaves instead of casting its next vote (T6).
+        # A group that has rejoined after a failure may still be in its loop when the others finish
+        # the job. The lighthouse then *relieves* it: it leaves in place of its next vote (T6).
         self.is_relieved = False
         # It has left a job that goes on without it, or that others have finished.
         self.others_stay = False
@@ -164,17 +165,17 @@ class ReplicaState:
 
     def _init_running_along(self) -> None:
         """Set up what concerns joiners that follow the steps while they copy (partial.py)."""
-        # This process can run along, and let others do so.
+        # Whether this process is able to run along, and to let joiners run along.
         self.runs_along = False
         # The addresses at which this group's ranks serve their state while they train.
         self._lends_at: tuple[str, ...] = (self.config.recovery,)
-        # The quorum's partial members, by rank. Each Beginning and View keeps a reference to this
-        # dict, so it is replaced, and never changed in place.
+        # The quorum's partial members, by rank. Replace this dict, and never change it in place:
+        # other objects, such as the result of `beginning()`, keep a reference to it.
         self.partial: dict[int, Standing] = {}
         # This member is partial. Its `lineage` then only says which step it follows, and is
         # reported neither to the lighthouse nor to other members.
         self.is_partial = False
-        # The last vote has let joiners into the quorum.
+        # The vote that adopted the current quorum has let joiners in.
         self.lets_in = False
         # Its tensors still hold the outdated values of a state that it has dropped.
         self._has_older_state = False
@@ -184,11 +185,12 @@ class ReplicaState:
         self._setbacks = Setbacks()
         # Copying in pieces has failed, so the others must pause while it fetches the whole state.
         self.needs_all_at_once = False
-        # The lighthouse's last answer to AskDonor, and how many answers have come. The training
-        # thread waits for the count to grow, since a new answer may equal the old one.
+        # A joiner asks the lighthouse for a *donor*, a member whose state it may read. These are
+        # the most recent answer, and how many answers have come. The training thread waits for the
+        # count to grow, since a new answer may equal the old one.
         self.donor = Donor()
         self.donors_named = 0
-        # At the last vote, a group that has not joined yet wanted to read this group's state.
+        # At the latest vote, a group that has not joined yet wanted to read this group's state.
         self.is_state_requested = False
 
     def _init_heartbeats(self) -> None:
@@ -362,7 +364,7 @@ class ReplicaState:
             # The step must abort. The vote still adopts the proposal, which lets joiners in (T4).
             return Vote(quorum, must_be_no=True)
         if self.is_relieved:
-            # A relieved member needs no others. It leaves the job when it hands in its ballot.
+            # A relieved member need not wait for more members: this move makes it leave the job.
             return Vote(quorum, must_be_no=True)
         return Wait(
             f"{len(self.whole_members)} replica groups are fewer than "
@@ -394,8 +396,8 @@ class ReplicaState:
             self.lineage if self.holds_state else None,
             self.attempt,
             self.units,
-            # A member that is to leave lets nobody run along. The quorum then pauses for the
-            # transfer, so the joiners have the state sooner.
+            # A member that wants to leave forbids running along. All members then pause while the
+            # joiners fetch the state, and the joiners have it sooner.
             runs_along=self.runs_along and not self.wants_to_leave,
             is_partial=self.is_partial,
             has_older_state=self._has_older_state,
@@ -437,7 +439,7 @@ class ReplicaState:
             init_sync=config.init_sync,
             start_step=config.start_step,
             workers=config.workers,
-            # The whole quorum is sent only after a refusal of this member as a stranger.
+            # The quorum is sent only after the lighthouse has refused this member as a stranger.
             quorum=self.quorum if self._link.stranger_because else None,
             gone=tuple(self._suspects)[:NAMES_MAX] if self.quorum is not None else (),
             script=config.script,
@@ -455,8 +457,8 @@ class ReplicaState:
         if self._link.next_beat_at is not None:
             stopwatch.note_heartbeat(self._link.next_beat_at, now)
         if not self.holds_state:
-            # Keep repeating the fetch's report until REPORT_REPEAT_S after the whole group has the
-            # state. Other ranks of the group may fetch for longer than this rank.
+            # Some rank of this group may still be fetching, even if this rank is done. So put off
+            # the time at which heartbeats stop carrying the fetch's report.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None
@@ -479,7 +481,7 @@ class ReplicaState:
             saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
             failed_save=failed_save,
             loss=self.loss,
-            # After a restart, a loop that counts by itself may run past the job's last step.
+            # After a restart, a loop over a `range` begins again, and may run past the job's end.
             may_overrun=self.counts_by_itself and self.has_returned,
             is_partial=self.is_partial,
             is_away=self.is_away,
@@ -512,7 +514,8 @@ class ReplicaState:
         A *move* is what the training thread must do next (`next_move`). That thread calls this
         under the lock, before it makes the move.
         """
-        # A round may have opened and ended while the script computed. Only its id shows that.
+        # A whole failure round may have passed while the script computed. The only trace of it is
+        # a new id in `self.round`.
         is_new_round = self.round != self._round_booked
         if (self.is_in_doubt or is_new_round) and self.lineage is not None:
             self.stopwatch.note_failure(now)
@@ -541,7 +544,8 @@ class ReplicaState:
         )
         if is_below_minimum or awaits_joiners:
             return Account.WAITING
-        # After a failure, reducing and voting count as reconfiguring until the script runs again.
+        # `is_disturbed` is True from a failure until the script computes again. Reducing and voting
+        # in that time count as reconfiguring.
         return Account.RECONFIGURING if self.stopwatch.is_disturbed else Account.TRAINING
 
     # ---- entering and leaving quorums
@@ -592,15 +596,17 @@ class ReplicaState:
         return quorum
 
     def _remember(self, quorum: Quorum) -> None:
-        """Keep this member list as the newest, even if it has come before."""
+        """Keep this member list, so that it can serve as a base."""
+        # A full `_known_quorums` drops its oldest entry. Popping first makes this entry the newest.
         self._known_quorums.pop(quorum.id, None)
         self._known_quorums[quorum.id] = quorum
 
     def _recall(self, quorum_id: QuorumId) -> Quorum | None:
         """Return the member list of this quorum, or None if it is no longer kept.
 
-        Many proposals during one step push the member's own quorum out of `_known_quorums`. But
-        after each Hello, the lighthouse counts on the member to have the list of that quorum.
+        The member's own quorum is always found, because the lighthouse may use it as a base after
+        any Hello. `_known_quorums` alone would not do: many proposals during one step can push the
+        own quorum out of it.
         """
         if quorum_id in self._known_quorums:
             return self._known_quorums[quorum_id]

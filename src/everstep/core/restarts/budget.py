@@ -11,6 +11,9 @@ Both budgets ask two separate questions about a failed start:
 
 A start can be both. Suppose that each start resumes at step 100, and fails on a bad batch at step
 150. Each makes progress with its 50 steps, but all except the first are futile.
+
+Despite its name, the setting `no_progress_max` is about the second question: it limits the futile
+starts. It is named after the option `--ft-max-no-progress-cycles`.
 """
 
 import dataclasses
@@ -20,7 +23,7 @@ import msgspec
 # A process that has committed this many steps has made progress.
 STEPS_OF_PROGRESS = 10
 AUTOMATIC_PAUSE_MAX_S = 1800.0
-# In a series of failures, this many are followed by a restart at once. Later ones get a pause.
+# This many failures in a row are followed by a restart at once. Later ones get a pause.
 FAILURES_WITHOUT_PAUSE = 1
 # A pause doubles at most this often, so that the power cannot overflow.
 DOUBLINGS_MAX = 30
@@ -48,8 +51,8 @@ class BudgetPolicy:
     def allows_restarts(self) -> bool:
         return self.is_automatic or self.max_restarts > 0
 
-    def gives_up_after(self, starts_without_progress: int) -> bool:
-        return 0 < self.no_progress_max <= starts_without_progress
+    def gives_up_after(self, futile_starts: int) -> bool:
+        return 0 < self.no_progress_max <= futile_starts
 
 
 class Exhausted(msgspec.Struct, frozen=True):
@@ -79,12 +82,12 @@ class RestartBudget:
         self._policy = policy
         # How often each group has been restarted in all. The nodes of a group agree on this count.
         self._restarts: dict[str, int] = {}
-        # How many of each group's restarts came before the last progress, and no longer count.
+        # How many of each group's restarts no longer count, because progress was made after them.
         self._forgiven_restarts: dict[str, int] = {}
         self._furthest_step: dict[str, int] = {}
         # For each group, the number of futile starts in a row.
         self._futile_starts: dict[str, int] = {}
-        # For each group that has made no step yet, the exception that ended its last start.
+        # For each group that has made no step yet, the exception that ended its latest start.
         self._last_exception: dict[str, str] = {}
         # This many starts in a row, of any group, have failed quickly.
         self._quick_failures = 0
@@ -98,7 +101,7 @@ class RestartBudget:
 
     @property
     def used(self) -> int:
-        """How many restarts all groups together have had since the last progress."""
+        """How many restarts all groups together have had since the most recent progress."""
         return sum(
             count - self._forgiven_restarts.get(group, 0) for group, count in self._restarts.items()
         )
@@ -113,7 +116,7 @@ class RestartBudget:
         the cause was a signal, the network or a peer.
         """
         policy = self._policy
-        # Check the limit `no_progress_max`.
+        # Check the limit on futile starts in a row.
         given_up = self._check_progress(group, reached, raised)
         if given_up is not None:
             return given_up
@@ -145,7 +148,7 @@ class RestartBudget:
         """Note that other groups have trained on after a failure. A fixed budget ignores this."""
 
     def describe(self, group: str) -> str:
-        """Describe the last granted restart for the log, such as "restart 2 of 10"."""
+        """Describe the most recent restart for the log, such as "restart 2 of 10"."""
         del group
         return f"restart {self.used} of {self._policy.max_restarts}"
 
@@ -158,12 +161,12 @@ class RestartBudget:
             return None
         if furthest_step == 0:
             # The group has never made a step, so there is no step to compare with. Count only the
-            # starts in a row that raise the same exception. `raised` is "" if the cause was a
-            # signal, or an unreachable lighthouse or peer. Such a start is never counted.
+            # starts in a row that raise the same exception.
             if raised != self._last_exception.get(group, ""):
                 self._last_exception[group] = raised
                 self._futile_starts[group] = 0
             if not raised:
+                # The cause was a signal, or an unreachable lighthouse or peer. That is not counted.
                 return None
         futile_starts = self._futile_starts.get(group, 0) + 1
         self._futile_starts[group] = futile_starts
@@ -190,7 +193,7 @@ class _Failures:
     in_series: int = 0
     # The number of futile starts in a row.
     futile_starts: int = 0
-    # The latest start has committed a step.
+    # Whether the most recent start has committed a step.
     has_made_steps: bool = False
 
 
@@ -219,8 +222,8 @@ class AutomaticBudget(RestartBudget):
         del raised
         policy = self._policy
         failures = self._failures.setdefault(group, _Failures())
-        # A script without a Manager counts no steps. So a start without steps is judged by how long
-        # it has run.
+        # A script without a Manager commits no steps. So a start with 0 `steps` is judged by
+        # how long it has run.
         has_run_long = ran_s >= policy.progress_s
         has_got_further = (reached > failures.reached) if steps else has_run_long
         failures.futile_starts = 0 if has_got_further else failures.futile_starts + 1
@@ -246,8 +249,8 @@ class AutomaticBudget(RestartBudget):
     def job_goes_on(self) -> None:
         """Note that other groups have trained on after a failure.
 
-        A start that failed before its first step is then not futile. So reset the count of each
-        group whose most recent start failed that way.
+        While the job gets further, a start that fails before its first step is not futile. `ask`
+        has already counted such a start as futile, so reset the count of its group here.
         """
         for failures in self._failures.values():
             if not failures.has_made_steps:
