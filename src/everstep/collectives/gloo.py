@@ -8,7 +8,7 @@ Gloo's own abort does nothing. So we abort a group by *severing* its sockets: we
 on their receiving side, which wakes the threads that wait on them. gloo_sockets.py finds and severs
 the sockets.
 
-Gloo may fail to wake an operation even then. Such an operation is *stuck* (gloo_work.py).
+Even severing does not wake every operation. One that sleeps on is *stuck* (gloo_work.py).
 """
 
 import re
@@ -133,8 +133,10 @@ class GlooGroup(QuorumGroup[GlooWork]):
         A group that is being built opens more sockets, so the caller must call `cut` again until
         `build_ended` is set.
 
-        The severed sockets are closed only a moment later, so that the peers learn of the abort
-        before their sends fail. `is_idle` says that no operation is pending, and skips that delay.
+        The peers keep sending until they learn of the abort. A closed socket would answer them with
+        a reset, which can leave their send stuck. So the severed sockets stay open for a moment,
+        until a timer closes them. Exception: pass `is_idle=True` if no operation is pending, and
+        the sockets are closed at once.
         """
         with self._cut_lock:
             self._first_cut_at = self._first_cut_at or time.monotonic()
@@ -180,6 +182,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
             backends.leak_group(self._gloo)
 
     def drain(self, deadline: float) -> bool:
+        """Wait for the pending operations, but at most until GIVE_UP_AFTER_S after the cut."""
         if self._first_cut_at is not None:
             deadline = min(deadline, self._first_cut_at + GIVE_UP_AFTER_S)
         return super().drain(deadline)
@@ -198,9 +201,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
         That takes up to 20 ms, during which the GIL is released. A stuck operation makes it longer.
         """
         self.condemn()
-        # An earlier `cut` may have started `linger_timer`, which closes the severed sockets.
-        is_known_to_be_cut = self._sockets.linger_timer is not None
-        if not is_known_to_be_cut:
+        # `linger_timer` is the timer that `cut` starts to close the severed sockets. If the timer
+        # exists, the group is already cut.
+        if self._sockets.linger_timer is None:
             self.cut(is_idle=not self._pending)
         # Wait for the operations with the base class's `drain`, because `self.drain` would stop
         # waiting GIVE_UP_AFTER_S after the cut.
@@ -213,7 +216,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
         running = (pending.running_work() for pending in tuple(self._pending))
         stuck = [work for work in running if work is not None]
         if self._gloo is not None and stuck:
-            # Freeing the group would block until these operations time out.
+            # Freeing torch's group would block until these operations time out, so `park` keeps it
+            # alive. Its thread must stop polling the severed sockets, or it would use a whole core.
             self._sockets.hide_from_epoll()
             park(self._gloo, stuck)
         # Break the reference cycle with the operations. It would keep sockets and a thread alive.
@@ -224,6 +228,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         if self.wires is not None:
             self.wires.close()
         self.clean_up_build()
+        # Free the parked groups whose stuck operations have ended by now.
         free_parked()
 
     def _build(self) -> None:
@@ -258,7 +263,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
         assert self.wires is not None
         host, _ = listen_address
         vote_port = self.wires.open(host)
-        # `payloads` holds only our own so far. Below it gets every member's.
+        # A *payload* is what a member has passed to `configure`, to tell the others. So far,
+        # `self.payloads` holds only our own.
         (own_payload,) = self.payloads
         own = _Introduction(joined(listen_address), gloo_value, vote_port, own_payload)
         members = list(map(_decode, self._gather("members", _encode(own))))

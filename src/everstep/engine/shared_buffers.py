@@ -10,17 +10,20 @@ it is never one that has just rejoined. Its buffers reach the others in two ways
              broadcast once more. The others store these values, and write them into the module
              later, before a forward pass that cannot broadcast.
 
-A broadcast waits for all ranks of all groups. So these forward passes use the kept values instead:
+The *wrapper* is es.DistributedDataParallel, and the *inner module* is the module that it wraps.
+The wrapper makes the broadcast before a pass, and waits in it for all ranks of all groups. These
+forward passes cannot broadcast, and use the kept values instead:
 
-- a validation through the wrapper, since one group may run it alone,
-- a pass on ranks that hold parts of the model, since pipeline stages run one after another,
-- a direct call of the inner module, in a script that has never called the wrapper.
+- A validation through the wrapper. One group may run it alone.
+- A pass in a group whose ranks hold different parts of the model. They may be pipeline stages,
+  which run one after another.
+- A direct call of the inner module, in a script that has never called the wrapper. (Once the script
+  has called the wrapper, a direct call shares nothing, as under torch's DDP.)
 
-The kept values never overwrite a buffer that the script has written to since the vote. In a script
-that has called the wrapper, a direct call of the inner module shares nothing, as under torch's DDP.
+The kept values never overwrite a buffer that the script has written to since the vote.
 
-Buffers thus differ between groups, also in derived models such as an EMA. So they must never be
-compared between groups, and a joiner may take them from any member.
+Between two steps, the groups' buffers differ. So do those of derived models, such as an EMA.
+Buffers must therefore never be compared between groups, and a joiner may take them from any member.
 """
 
 import dataclasses
@@ -42,12 +45,12 @@ class _Kept:
     """Snapshots of the first group's buffers and of this rank's own, both taken at one vote."""
 
     buffers: ModuleBuffers
-    # `apply` must skip each buffer that the script has written to since the vote. It finds those in
-    # two ways. A comparison with `own`, this rank's snapshot at the vote, shows changed values.
+    # This rank's values at the vote. `apply` skips each buffer whose value has changed since.
     own: torch.Tensor
-    # And each buffer's id and count of writes at the vote show a write that has changed no value.
+    # For each buffer at the vote: the id of its tensor, and torch's count of writes to that tensor.
+    # With these, `apply` also skips a buffer that the script has overwritten with the same value.
     versions: list[tuple[int, int]]
-    # This is None until it has arrived.
+    # This is None until the broadcast has arrived.
     first_groups_snapshot: torch.Tensor | None = None
     is_applied: bool = False
 
@@ -91,19 +94,20 @@ class SharedBuffers:
         self._engine = engine
         self._module = module
         self.all = ModuleBuffers(buffers_of(module))
-        self._small = ModuleBuffers(filter(_is_kept_for_validation, self.all.places))
+        # The buffers that a validation usually needs: the small ones in the `state_dict()`.
+        self._small = ModuleBuffers(filter(_is_small_and_persistent, self.all.places))
         # These come from DDP's options: whether buffers are broadcast in each step, and whether the
         # initial ones are. Buffers that are not shared are still restored after an abort.
         self.are_shared = True
         self.are_shared_at_start = True
 
         self._step = _Step()
-        # This is from the vote of the last committed step.
+        # The kept values, from the vote of the most recent step that has committed.
         self._kept: _Kept | None = None
         # How the script calls the module, as far as this process has seen.
         self._is_wrapper_called = False
         self._is_inner_called = False
-        # Whether the last pass was a rollout (see `_is_rollout`).
+        # Whether the previous pass was a *rollout*: a pass in training mode without gradients.
         self._follows_rollout = False
 
     def state_replaced(self) -> None:
@@ -135,8 +139,8 @@ class SharedBuffers:
     def before_inner_pass(self) -> None:
         """Prepare for a direct call of the module, which bypasses the wrapper.
 
-        The module's hook also calls this within each call of the wrapper. That repeats no work,
-        since a step saves its buffers for a rollback only once.
+        A hook on the inner module calls this method, so it also runs within each call of the
+        wrapper. There it repeats no work, since a step saves its buffers for a rollback only once.
         """
         self._is_inner_called = True
         if self._is_wrapper_called:
@@ -163,8 +167,8 @@ class SharedBuffers:
         if not self.are_shared:
             return False
         holds_part = copies is None and self._engine.presence.group_size > 1
-        # The broadcast is an *optional* reduction, one that the step can do without. Those are
-        # turned off if the groups make different numbers of forward passes, or are likely to.
+        # The broadcast is an *optional* reduction: the step can do without it. `makes_optional`
+        # becomes False once the groups make different numbers of forward passes, or are likely to.
         return not holds_part and self._engine.stepper.makes_optional
 
     def _save_for_rollback(self) -> torch.Tensor | None:
@@ -176,7 +180,8 @@ class SharedBuffers:
 
     def _send(self, own: torch.Tensor, copies: Copies | None) -> None:
         """Broadcast the buffers from rank 0 within this group, and then from the first group."""
-        # Each of the two broadcasts may append a snapshot. The last one is written to the module.
+        # Each of these two broadcasts appends its result here, if it takes place. Only the newest
+        # result is written to the module.
         received: list[torch.Tensor] = []
         this_groups_snapshot = own
         if copies is not None:
@@ -197,13 +202,12 @@ class SharedBuffers:
     def _write_broadcast(self, snapshot: torch.Tensor) -> None:
         """Write a broadcast's values into the module.
 
-        The small buffers are skipped after a rollout. They go through these stages:
+        Exception: right after a rollout, the small buffers are left as they are. They got the first
+        group's kept values before the rollout, and the rollout has changed them since. Writing the
+        broadcast would undo those changes.
 
-        1. Before the rollout, they get the kept values, which are the first group's.
-        2. The rollout changes them.
-        3. The next training pass broadcasts. Writing its values would undo the rollout's changes.
-
-        The other buffers are always written, since `before_vote` may have kept no values for them.
+        The other buffers are written even then. There may have been no kept values for them (see
+        `before_vote`), so only this broadcast is sure to bring them the first group's values.
         """
         skipped_places = self._small.places if self._follows_rollout else ()
         self.all.write(snapshot, skipped={place.name for place in skipped_places})
@@ -213,7 +217,7 @@ class SharedBuffers:
 
     def _prepare_without_broadcast(self) -> None:
         """Prepare a pass that gets no broadcast: save for a rollback, and apply the kept values."""
-        # Within the engine's `evaluate`, the module holds the first group's buffers already.
+        # Within `manager.evaluate`, the module holds the first group's buffers already.
         if self._engine.is_evaluating:
             return
         self._save_for_rollback()
@@ -252,7 +256,7 @@ class SharedBuffers:
     def step_decided(self, keeps_buffers: bool) -> None:
         """End the step, and roll the buffers back unless `keeps_buffers` is True.
 
-        It is True if the step has committed, or if the script itself has skipped the update.
+        `keeps_buffers` is True if the step has committed, or if the script has skipped the update.
         """
         step = self._step
         self._step = _Step()
@@ -264,11 +268,12 @@ class SharedBuffers:
                 self._kept.allow_apply_again()
         is_never_called = not self._is_wrapper_called and not self._is_inner_called
         if is_never_called and self._kept is not None:
-            # The script calls only parts of the module, so no forward pass will take the values.
+            # The script calls only submodules, whose forward passes this class does not see. So
+            # the kept values must be applied now.
             self._kept.apply()
 
 
-def _is_kept_for_validation(place: Place) -> bool:
+def _is_small_and_persistent(place: Place) -> bool:
     tensor = place.tensor()
     assert tensor is not None
     is_small = tensor.numel() * tensor.element_size() <= SMALL_BYTES

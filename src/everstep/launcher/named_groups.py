@@ -29,10 +29,10 @@ def group_ids(
     `--replica-group-id` takes precedence. Without it, the first case that applies decides:
 
     1. No other node can ever join. The groups are numbered from 0.
-    2. Slurm has started exactly one group's nodes, and more groups are expected from elsewhere.
-       The groups are named after the Slurm job.
-    3. Slurm has started at most one group's nodes, and this node runs all of the job's groups.
-       The groups are numbered from 0.
+    2. Slurm has started exactly `--nnodes` nodes, and further groups are expected from other Slurm
+       jobs. This node's groups are named after its Slurm job.
+    3. Slurm has started at most `--nnodes` nodes, and no further groups are expected. An example is
+       a batch script that runs all groups on its one node. The groups are numbered from 0.
     4. This node has a number. The groups' numbers follow from it.
     5. Each group has one node. The groups are named after the host.
 
@@ -50,11 +50,11 @@ def group_ids(
             # The id is missing only if SLURM_JOB_ID is unset while Slurm's other variables are set.
             name = f"job-{node.slurm_job_id}" if node.slurm_job_id else hostname
         elif _runs_all_groups_under_slurm(options, node, count):
-            # These groups are numbered from 0 too.
+            # Case 3: `first_group` stays 0.
             pass
         elif node.number is not None and nodes_min == nodes_max:
-            # With 2 nodes to a group and `count` 4, nodes 0 and 1 run the groups 0 to 3, nodes 2
-            # and 3 run the groups 4 to 7, and so on.
+            # Suppose that each group spans 2 nodes, and that each node takes part in 4 groups. Then
+            # nodes 0 and 1 together run the groups 0 to 3, nodes 2 and 3 the groups 4 to 7, etc.
             first_group = node.number // nodes_max * count
             # Leftover nodes wrap around to group 0, and become spares of the existing groups.
             if options.num_replica_groups:
@@ -77,7 +77,7 @@ def group_ids(
 
 
 def _is_group_a_slurm_job(options: ParsedOptions, node: NodePlacement, count: int) -> bool:
-    """Return whether Slurm has started the nodes of exactly one group, and more groups will come.
+    """Return whether Slurm has started exactly `--nnodes` nodes, and more groups will come.
 
     Suppose that each group of 2 nodes is a Slurm job of its own. Then every group has the nodes 0
     and 1, and only the Slurm job's id tells the groups apart.
@@ -87,7 +87,7 @@ def _is_group_a_slurm_job(options: ParsedOptions, node: NodePlacement, count: in
 
 
 def _runs_all_groups_under_slurm(options: ParsedOptions, node: NodePlacement, count: int) -> bool:
-    """Return whether this node runs every group, and Slurm has started at most one group's nodes.
+    """Return whether this node runs every group, and Slurm has started at most `--nnodes` nodes.
 
     An example is a batch script that calls `everstep run --replica-groups 2` without `srun`. Its
     node has no number, but runs both groups of the job. So the groups can be called 0 and 1.
@@ -166,10 +166,11 @@ def groups_to_choose_from(
 ) -> int:
     """Return the job's number of groups if this node may move to an empty group, or else 0.
 
-    Suppose that two `srun` commands, or two Kubernetes Jobs, start nodes for one job. Each numbers
-    its nodes from 0. So too many nodes pick group 0, and group 1 stays empty. A node that finds
-    group 0 full must then move to group 1. The lighthouse has never heard of an empty group, so the
-    node tells it how many groups there are. The move also requires `may_change_group`.
+    Suppose that a job has two groups, and that two `srun` commands or two Kubernetes Jobs each
+    start half of its nodes. Both number their nodes from 0. So all nodes pick group 0, and group 1
+    stays empty. The lighthouse should send the surplus nodes to group 1, but it knows only the
+    groups that some node has picked. So each node tells the lighthouse how many groups the job has.
+    A node moves only if `may_change_group` is true for it as well.
 
     The result is 0 in these cases:
 
@@ -177,7 +178,7 @@ def groups_to_choose_from(
     - The node has no number, or the user has chosen its number with `--node-rank`.
     - The nodes with lower numbers already fill all groups, so this node is meant to be a spare.
     - This node's `srun` has started enough nodes for all groups, so no second `srun` is expected.
-      Only Slurm reports how many nodes it has started. Kubernetes does not.
+      This case never applies under Kubernetes, which does not say how many nodes it has started.
     """
     total = options.num_replica_groups or 0
     if node.number is None or options.is_given("node_rank"):
@@ -199,11 +200,11 @@ def placement_in_group(
     """
     nodes_max = options.max_nodes
     if groups and node.number is not None:
-        # `nodes_started` counts the nodes of all groups. The other groups' nodes would be mistaken
-        # for spares of this group, so the count is reset to 0 (unknown).
+        # `nodes_started` counts the nodes of all groups. The rendezvous would mistake the other
+        # groups' nodes for spares of this group, so the count is reset to 0 (unknown).
         in_group = dataclasses.replace(node, nodes_started=0)
         # A node that may change groups gets no number, since a node of its new group might have the
-        # same one. The exception is `ranks=infrastructure`, which takes the rank from the number.
+        # same one. Exception: with `ranks=infrastructure` the number is needed as the node's rank.
         if may_change_group(options, node, groups) and ranks != RankPolicy.INFRASTRUCTURE.value:
             return dataclasses.replace(in_group, number=None)
         return dataclasses.replace(in_group, number=node.number % nodes_max)

@@ -14,8 +14,9 @@ A signal handler that raises must not leave a heartbeat, or a section's start or
 CPython runs signal handlers only at calls and in loops. These three operations therefore make their
 call to the clock first, and then record the time by plain assignments, where no handler can run.
 
-The agent learns its timeouts from past *intervals*, such as the time between two heartbeats. Now
-and then one of the three operations makes a second call, to pass an interval on (track.py).
+The agent learns its timeouts from past *intervals*, such as the time between two heartbeats. A
+Track (track.py) writes their count and the longest recent one into the page. Now and then a
+heartbeat or a section reports an interval to its Track, which is one more call beside the clock's.
 """
 
 import functools
@@ -41,7 +42,8 @@ from everstep.monitor.sections import SectionHandle, ThreadState, UnwatchedSecti
 from everstep.monitor.track import NO_THRESHOLD, Publish, Track
 from everstep.settings.worker_environment import monitor_paths
 
-# Once NAMES_MAX rows are in use, a thread's further sections share one row, which has this name.
+# The page has rows for NAMES_MAX sections. Once those are in use, all further sections of a thread
+# share one extra row, which has this name. Such sections have no time limit.
 UNWATCHED = "<not watched>"
 MAIN_THREAD = 0
 # The page has NAMES_MAX rows for named sections, then a few UNWATCHED rows, and finally one dummy
@@ -90,9 +92,9 @@ class Beats:
         self._last_beat_at = 0
         # This starts at -1, since the first heartbeat completes no interval.
         self._beat_intervals = -1
-        # For speed, `_between_beats` is told of an interval only if the interval is longer than
-        # `_threshold_ns`, or ends after the time `_refresh_at` (in ns). Each time it is told, it
-        # returns new values for these two fields.
+        # For speed, `heartbeat` reports an interval to `_between_beats` only if the interval is
+        # longer than `_threshold_ns`, or ends after the time `_refresh_at` (in ns). The Track
+        # answers each report with new values for these two fields.
         self._threshold_ns = NO_THRESHOLD
         self._refresh_at = 0
         os.register_at_fork(after_in_child=self._leave_page_after_fork)
@@ -175,8 +177,8 @@ class Beats:
         """Make these closed sections look unused to the agent, until they are used again.
 
         Once a rank has used a section, the agent also limits its time outside of all sections.
-        Everstep opens sections of its own, for example for a checkpoint. It calls this afterwards,
-        so that a script that uses no sections is not held to that limit.
+        That limit is meant only for scripts that use sections. But Everstep opens sections too, for
+        example for a checkpoint. So Everstep marks its own sections as unused afterwards.
         """
         for number, row in enumerate(list(self._rows)):
             if row.name in names and not row.is_open:
@@ -197,11 +199,11 @@ class Beats:
     def rebind(self, words: Words) -> None:
         """Switch to the page `words`, and copy the content of the old page into it."""
         with self._lock:
-            # Some words of the new page must keep their values: the magic number, the owner's pid,
-            # the words of step_hook.py, and the agent's safety factor. These two slices leave out
-            # all of them but the safety factor, which is saved here and put back after the copy.
+            # The new page must keep its magic number, its owner's pid, and the words that belong to
+            # step_hook.py. So only the words in these two slices are copied.
             header_between_pid_and_steps = slice(page.W_PID + 1, page.W_STEP_PIPE)
             all_rows = slice(page.HEADER_WORDS, None)
+            # The new page must also keep the agent's safety factor, which lies in the first slice.
             agents_factor = words[page.W_SAFETY_FACTOR]
             for part in (header_between_pid_and_steps, all_rows):
                 words[part] = self.words[part]
@@ -251,8 +253,8 @@ class Beats:
     def publisher(self, count_word: int, flags_word: int | None = None) -> Publish:
         """Return a function that writes a Track's count and longest interval into the page.
 
-        They go into `count_word` and the word after it. FLAG_WARM is set in `flags_word`, if given,
-        once the warm-up is over.
+        They go into `count_word` and the word after it. A Track's first few intervals are its
+        warm-up. After those, the function also sets FLAG_WARM in `flags_word`, if that is given.
         """
 
         def publish(count: int, longest_ns: int, is_warm: bool) -> None:
@@ -315,7 +317,7 @@ class Beats:
             # This is the thread's first unwatched section, so the thread needs an UNWATCHED row. If
             # none is free, it stays with the dummy row, which the agent ignores.
             thread.unwatched_row_start = page.DUMMY_ROW_START
-            # The last row that the agent reads is reserved for the main thread, which trains.
+            # Other threads leave one visible row free for the main thread, which trains.
             rows_max = _VISIBLE_ROWS if thread.number == MAIN_THREAD else _VISIBLE_ROWS - 1
             if (number := self._find_free_row(UNWATCHED, rows_max)) is not None:
                 self._fill_row(UNWATCHED, number, thread)

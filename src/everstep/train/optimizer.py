@@ -56,9 +56,10 @@ class Optimizer(torch.optim.Optimizer):
     next `zero_grad()` aborts the skipped step.
     """
 
-    # False makes a GradScaler skip `step()` if a gradient is not finite, alike in all groups.
-    # Without this line, the wrapper would pass on a fused optimizer's True. The GradScaler would
-    # then call `step()`, and the step would commit although the fused optimizer skips its update.
+    # A GradScaler reads this attribute. If it is False, the GradScaler skips `step()` when a
+    # gradient is not finite, and does so in all groups alike. A fused optimizer has True, because
+    # it skips such an update by itself. The wrapper must hide that True. Otherwise the GradScaler
+    # would call `step()`, and the step would commit without an update.
     _step_supports_amp_scaling = False
 
     # torch's own __init__ is not called: all state belongs to the wrapped optimizer.
@@ -95,8 +96,8 @@ class Optimizer(torch.optim.Optimizer):
         self._scheduler_counts_at_commit: list[int] = []
         # The number of steps in a row after which the script has also stepped these schedulers.
         self._double_steps_in_a_row = 0
-        # The job's optimizer state comes from another group or a checkpoint. If that state does not
-        # fit here, this is the description (`_kind`) of the optimizer that made it. Else it is "".
+        # Normally "". If state from another group or a checkpoint does not fit this optimizer, this
+        # field describes the optimizer that the state comes from, in the words of `_kind`.
         self._mismatched_job_kind = ""
         self._edited_settings = EditedSettings()
         self._tensor_settings = TensorSettings(optimizer.param_groups)
@@ -155,7 +156,7 @@ class Optimizer(torch.optim.Optimizer):
     def _check_kind(self) -> None:
         """Raise ConfigError if the job's optimizer state did not fit this optimizer.
 
-        A group that takes no full part in this step gets no error: see `Engine.script_differs`.
+        Only a full participant of this step raises. `Engine.script_differs` handles the others.
         """
         if self._mismatched_job_kind:
             self._engine.script_differs(
@@ -166,14 +167,15 @@ class Optimizer(torch.optim.Optimizer):
 
     def _check_averaged(self) -> None:
         """Raise ConfigError if a parameter's gradient is not averaged over the replica groups."""
-        # A script without a wrapped module must average the gradients itself, so each of its steps
-        # is checked. Otherwise one check is enough, until the script wraps another module.
+        # A module that es.DistributedDataParallel wraps is averaged in every step. So one check is
+        # enough, until the script wraps another module. But a script that wraps no module must
+        # average the gradients itself, and is checked in every step.
         wrapped_count = self._engine.modules.wrapped_so_far
         if wrapped_count == 0 or wrapped_count != self._modules_at_last_check:
             # Stop watching the parameters, and get the ids of those whose gradient the script sets.
             set_by_script = self._fed.stop_and_find()
-            # The script derives those gradients from the averaged gradients of a wrapped module, so
-            # they need no check. If there is no wrapped module, every parameter is checked.
+            # Those parameters are exempt: the script is assumed to derive their gradients from the
+            # averaged ones of a wrapped module. Without a wrapped module, nothing is exempt.
             exempt: set[int] = set() if wrapped_count == 0 else set_by_script
             self._engine.check_averaged(it for it in self._parameters() if id(it) not in exempt)
             self._modules_at_last_check = wrapped_count
@@ -235,8 +237,9 @@ class Optimizer(torch.optim.Optimizer):
         the group joins the job, so that no other group has to wait for the search.
         """
         schedulers = self._script_schedulers.find()
-        # Before the group joins, it has committed batches only if the script has loaded a
-        # checkpoint itself. Settings such as `lr` are then the checkpoint's, and not the script's.
+        # The group has not joined yet, so `batches_committed` is normally 0. Any other value means
+        # that the script has loaded a checkpoint itself. Settings such as `lr` then come from that
+        # checkpoint, and must not be recorded as the script's.
         has_script_loaded_checkpoint = self._engine.batches_committed != 0
         if not has_script_loaded_checkpoint:
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
@@ -291,10 +294,11 @@ class Optimizer(torch.optim.Optimizer):
             group.update(loaded)
         # The list is changed in place, since an optimizer within this one may share it.
         self._optimizer.param_groups[:] = groups
-        # Do the same for settings that the script gave as tensors, such as `lr=torch.tensor(0.1)`.
+        # The script may also hold a tensor that it gave as a setting, as in `lr=torch.tensor(0.1)`.
+        # So copy the loaded value into that tensor, and put the tensor back into its dict.
         self._tensor_settings.put_back(groups, job_state.get("tensor_settings", ()))
 
-        # Load the values of the `_unregistered_parameters`.
+        # Parameters that belong to no registered module arrive with the optimizer's state.
         parameters = list(self._parameters())
         for number, values in job_state.get("parameters", {}).items():
             parameters[int(number)].detach().copy_(values)

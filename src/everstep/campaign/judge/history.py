@@ -36,7 +36,7 @@ class Commit:
     # True if every worker of this commit has just started, or has just gone back to older weights,
     # as by loading a checkpoint. False if any of them has trained on from its own previous step.
     is_resumed: bool = False
-    # True if it has resumed from weights that no commit has made, such as damaged ones.
+    # True if the workers have resumed from weights that no commit has made, such as damaged ones.
     has_unknown_origin: bool = False
 
     @property
@@ -108,9 +108,9 @@ def _group_into_commits(steps: list[Step]) -> tuple[list[Commit], dict[int, Step
         commit = newest_by_weights.get(step.after)
         is_first_of_process = id(step) not in previous
         # Normally the step joins `commit`, which has made the same weights. The exception is a
-        # *repetition*, which needs a commit of its own: the job has fallen back from step 4 to step
-        # 2, say, and its second step 3 makes exactly the weights of the first. Either sign shows a
-        # repetition:
+        # *repetition*, which needs a commit of its own. Suppose that the job falls back from step 4
+        # to step 2. It then makes step 3 again, and may get exactly the same weights as before.
+        # A step is taken for a repetition in each of these two cases:
         # - This is the first step of a new process, and the job has already gone past `commit`.
         # - `commit` already has a step from the same node and local rank.
         is_repetition = commit is not None and (
@@ -134,33 +134,35 @@ def _link_parents(commits: list[Commit], previous: dict[int, Step]) -> None:
     # once a commit has shown that this script does so.
     edits_weights = False
     for index, commit in enumerate(commits):
-        first = commit.steps[0]
-        # The previous step of each worker in this commit, and the commits of those steps. A worker
-        # that has just started has no previous step. A step that does not count is in no commit.
+        starting_weights = commit.steps[0].before
+        script_number = commit.steps[0].number
+        # The previous step of each worker in this commit. A new worker has none.
         previous_steps = [previous[id(step)] for step in commit.steps if id(step) in previous]
+        # The commits of those steps. A step in which its worker only ran along is in no commit.
         previous_commits = [commit_by_weights[step.after] for step in previous_steps if step.counts]
-        # If all workers have just started, `previous_steps` is empty, and `is_resumed` is True.
-        commit.is_resumed = all(step.after != first.before for step in previous_steps)
-        if first.before in commit_by_weights:
-            commit.parent = commit_by_weights[first.before]
+        has_anyone_trained_on = any(step.after == starting_weights for step in previous_steps)
+        commit.is_resumed = not has_anyone_trained_on
+        if starting_weights in commit_by_weights:
+            commit.parent = commit_by_weights[starting_weights]
         elif previous_commits:
             # No commit has made the starting weights, but some workers were training already. So
-            # something has changed the weights since those workers' previous commit, which is
-            # taken as the parent.
+            # something has changed the weights since those workers' previous commit. That commit is
+            # taken as the parent, and the workers count as having trained on from it.
             commit.parent = previous_commits[0]
             commit.is_resumed = False
             # If all contributors were training already, assume that the script made the change.
             edits_weights |= len(previous_commits) == commit.contributors
-        elif index > 0 and first.number is not None:
+        elif index > 0 and script_number is not None:
             # The workers are new, and start from weights that no commit has made. Perhaps they have
             # loaded a damaged checkpoint. Only the script's own step numbers can place this commit.
             # If the script calls it step 41, go back through the preceding commit's ancestry, and
             # take the first commit that the script calls step 40 or lower.
             older = commits[index - 1].ancestry()
-            lower_numbered = (it for it in older if (it.steps[0].number or 0) < first.number)
+            lower_numbered = (it for it in older if (it.steps[0].number or 0) < script_number)
             commit.parent = next(lower_numbered, None)
-            # The unknown weights are a fault, with two exceptions. If no parent was found, the job
-            # has begun again at its first step. With `edits_weights`, the script may be the cause.
+            # Starting from unknown weights is a fault, with two exceptions:
+            # - No parent was found. The job has then begun again at its first step.
+            # - The script is known to edit its weights, and so may have made these.
             commit.has_unknown_origin = commit.parent is not None and not edits_weights
 
         commit.total_batches = commit.contributors
@@ -201,8 +203,9 @@ def batches_of(line: list[Commit], records: Records) -> list[list[list[int]]]:
         batches = [step.samples for step in commit.steps if step.samples]
         unrecorded = commit.contributors - len(commit.steps)
         if unrecorded:
-            # A dead worker's Batch was written before the commit, with the commit's starting
-            # weights. Exception: in a resumed commit, assume that the dead worker was new.
+            # Look for the Batches of the dead workers. They were written before the commit, and
+            # normally carry the commit's starting weights. In a resumed commit, however, we assume
+            # that the dead workers had just started, so that their Batches carry "".
             weights = "" if commit.is_resumed else commit.steps[0].before
             candidates = drawn_by_weights.get(weights, [])
             count_before_commit = bisect.bisect([batch.at for batch in candidates], commit.at)
@@ -212,7 +215,10 @@ def batches_of(line: list[Commit], records: Records) -> list[list[list[int]]]:
 
 
 def _newest_of_others(commit: Commit, candidates: list[Batch], count: int) -> list[list[int]]:
-    """Return the newest batch of each process without a step in `commit`, up to `count` in all."""
+    """Return the samples of the newest candidates from processes that have no step in `commit`.
+
+    At most one batch is taken from each process, and at most `count` batches in all.
+    """
     known = {(step.node, step.pid) for step in commit.steps}
     others = []
     for batch in reversed(candidates):
