@@ -6,8 +6,8 @@ up to 3.7, and the journal loses its latest records. The lighthouse starts again
 ends at 3.5, and issues 4.1. That id is higher than 3.7, but its quorum does not descend from 3.7.
 
 So each start of the lighthouse notes a *gap*: the ids between the record's newest id and the new
-epoch. Here those are the ids above 3.5 and below epoch 4. A member that comes with 3.7 is in that
-gap. This shows that the record never knew its quorum, even after many more starts.
+epoch. Here those are the ids above 3.5 and below epoch 4. Later a member connects with the state of
+quorum 3.7. The id 3.7 lies in the gap, which shows that the record does not know this quorum.
 
 The lighthouse sends the gaps to each member that connects (in the message Welcome). The member
 sends them back when it connects again (in Hello), so the gaps survive a lost journal.
@@ -24,7 +24,7 @@ _ABOVE_ALL_IDS = QuorumId(1 << 62, 0)
 
 
 class Gap(msgspec.Struct, frozen=True, array_like=True):
-    """A range of ids that the record never issued: those above `after` and below epoch `epoch`."""
+    """A range of ids that the record has skipped: those above `after` and below epoch `epoch`."""
 
     after: QuorumId
     epoch: int
@@ -60,19 +60,20 @@ class Branch(msgspec.Struct, frozen=True, array_like=True):
         return Branch(self.lighthouse, self.history, quorum_id, gaps)
 
     def whole_history(self) -> "Branch":
-        """Return a branch with all possible ids, which continues every branch of this history."""
+        """Return a branch with all possible ids. It `continues` every branch of this history."""
         return Branch(self.lighthouse, self.history, _ABOVE_ALL_IDS)
 
 
 def with_gap(gaps: tuple[Gap, ...], after: QuorumId, epoch: int) -> tuple[Gap, ...]:
     """Return `gaps` plus the gap from `after`, the newest id so far, to the new epoch `epoch`.
 
-    If no id was issued since the last gap, the two gaps touch. Then the last one is extended.
+    If no id was issued since the previous gap, that gap is extended instead of adding a new one.
     """
     if gaps:
-        *earlier, last = gaps
-        # The first id that an epoch issues has seq 1.
-        is_last_epoch_unused = after <= QuorumId(last.epoch, seq=0)
-        if is_last_epoch_unused:
-            return (*earlier, Gap(last.after, epoch))
+        *earlier, previous = gaps
+        # If the previous gap ends at epoch 4, the first id after that gap is 4.1. A newest id of at
+        # most 4.0 then means that epoch 4 has issued no id.
+        is_previous_epoch_unused = after <= QuorumId(previous.epoch, seq=0)
+        if is_previous_epoch_unused:
+            return (*earlier, Gap(previous.after, epoch))
     return (*gaps, Gap(after, epoch))[-GAPS_MAX:]

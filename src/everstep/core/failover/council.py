@@ -51,8 +51,9 @@ from everstep.core.types import BoundedDict, BoundedSet
 POLL_S = 0.5
 # The interval at which a leader polls the endpoints and the addresses of lost nodes.
 INVITE_S = 1.0
-# Without an operator's order, an agent forces the lead only after this long without a leader. The
-# council may live on with other voters, and the wait gives its leader time to invite the agent.
+# An agent that forces the lead by itself first waits this long without a leader. The agent's list
+# of voters may be out of date, and new voters may have a leader. The wait gives that leader time to
+# invite the agent.
 FORCE_AFTER_S = 3.0
 # An agent remembers at most this many addresses of each kind.
 HINTS_MAX = 16
@@ -89,11 +90,12 @@ class Council:
         self._endpoints = JobEndpoints(config)
         # For each address at which another job has answered, the endpoints of that job.
         self.other_jobs: dict[str, tuple[str, ...]] = BoundedDict(OTHER_JOBS_MAX)
+        # The search for a council begins at these addresses. `listed` are the job's nodes, as the
+        # scheduler lists them. At `remembered`, this node saw the job's voters before its restart.
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
-        # Before its restart, this node saw the job's voters at the `remembered` addresses. Those
-        # voters may still have a council, even if they do not answer. The Search weighs that risk
-        # when it decides whether this agent may found a new council.
+        # The remembered voters may still have a council, even if they do not answer. The Search
+        # weighs that risk when it decides whether this agent may found a new council.
         remembered = [address for address in config.remembered if address in self._contacts]
         self.search = Search(self._contacts, remembered)
         self._enter("", config.me, now)
@@ -111,9 +113,9 @@ class Council:
         self._last_led_term = 0
         # For use as the leader: which agents answer, and which of them are volunteers.
         self._attendance = Attendance((), now)
-        # When a leader was last known.
+        # The most recent time at which this agent knew of a leader.
         self.leader_known_at = now
-        # For use without a leader: which voters have answered since then, and which are dead.
+        # For use while there is no leader: which voters still answer, and which are proved dead.
         self._roll_call = RollCall()
 
     @property
@@ -130,7 +132,8 @@ class Council:
         if self.raft.leads:
             # A leader stays until it has handed over, unless nobody is left to hand over to.
             return self.voters == (self.me,) and not self._successors(now)
-        # Only a leader can remove this agent from the voters. Without one, waiting is in vain.
+        # A voter stays until the leader has removed it from the voters. The exception is a council
+        # that has had no leader for a while: nobody can remove the voter, so waiting is in vain.
         is_in_vain = self.raft.leader is None and now >= self.leader_known_at + 2 * POLL_S
         return is_in_vain or self.me not in self.voters
 
@@ -202,7 +205,7 @@ class Council:
         sender = letter.sender
         body = letter.body
         if isinstance(body, NotHere):
-            # The agent with this id is dead: a letter to it has reached a new agent at its address.
+            # The agent `body.id` is dead: our letter to it has reached a new agent at its address.
             self._attendance.forget(body.id)
             if any(voter.id == body.id for voter in self.voters):
                 self._roll_call.note_dead(body.id)
@@ -221,8 +224,8 @@ class Council:
         could_change_voters = self.raft.may_change_voters
         out += self._posts(self.raft.receive(sender, body, now))
         if self.raft.may_change_voters and not could_change_voters:
-            # Raft has held back changes of the voters until an earlier entry was committed. This
-            # message has committed that entry. If a change is due, have `tick` make it at once.
+            # This message has committed an entry that Raft was waiting for, and the voters may now
+            # change again. Have `tick` make the next change at once, if one is due.
             self._poll_at = now
         return out
 
@@ -247,7 +250,8 @@ class Council:
             if view.is_answer:
                 out += self._change_voters(now, just_heard=sender)
         elif not self.id:
-            # We have no council, and the sender has none that we would join.
+            # We have no council, and the sender has none that we would join. The Search counts the
+            # sender's address as one without a council.
             address = view.asked_at if view.is_answer else sender.address
             self.search.note_empty(address)
         if not view.is_answer:
@@ -278,19 +282,20 @@ class Council:
         """Return whether this agent is to join `council`, and leave its own if it has one."""
         trains = view.phase is JobPhase.TRAINS
         has_leader = view.leader is not None
-        is_alive = trains or has_leader
+        is_worth_joining = trains or has_leader
         # `finished_with` is the id of a council with which this node has already finished the job.
-        if council in ("", self._config.finished_with) or not is_alive:
+        if council in ("", self._config.finished_with) or not is_worth_joining:
             return False
         if not self._endpoints.is_of_this_job(view):
             return False
         if not self.id:
             return True
-        # We leave our council only while our job holds no state, and not for a job that has ended.
+        # We stay in our council if our job is past NEW, the phase in which it holds no training
+        # state. We also stay if the other council's job has ended.
         if self.phase is not JobPhase.NEW or view.phase is JobPhase.ENDED:
             return False
         # The agents of both councils make this same comparison, so only one council gives way.
-        # Usually the older council stays.
+        # The council with the greater _Precedence stays, which is usually the older one.
         ours = _Precedence(
             trains=False,
             has_leader=self.raft.leader is not None,
@@ -349,6 +354,7 @@ class Council:
         if self.id or after_s is None or now < self._started_at + after_s:
             return
         if self.search.allows_founding:
+            # A council takes the id of its founder.
             self.id = self.me.id
             self.raft.lead_alone(term=1, entry=Entry(), now=now)
 
@@ -379,13 +385,14 @@ class Council:
         keeps_record = is_ordered and self.me in self.voters
         if not keeps_record:
             entry = Entry(is_record_lost=self.phase is JobPhase.TRAINS)
-        # The former voters may never have heard of this agent, and then would not poll it. So this
-        # agent must invite them. A leader invites the addresses in the entry's `absent`.
+        # The old council's voters may never have heard of this agent, so this agent must invite
+        # them. A leader invites the addresses in its entry's `absent`, so add the voters there.
         lost = tuple(address for address in self._voter_addresses if address != self.me.address)
         entry = msgspec.structs.replace(
             entry, absent=self._endpoints.add_stable_addresses(entry.absent, lost)
         )
         term = forced_term(self.raft.term, self.me.id)
+        # The operator may give the order to an agent that has no council. That agent founds one.
         self.id = self.id or self.me.id
         self.raft.lead_alone(term, entry, now)
 
@@ -456,7 +463,8 @@ def _phase_of(entry: Entry) -> JobPhase:
         return JobPhase.TRAINS if entry.is_record_lost else JobPhase.NEW
     if record.ended:
         return JobPhase.ENDED
-    # `forgotten` names the groups outside the record's quorum that may hold state. It is () if
-    # their names are unknown, and None if there are no such groups.
+    # The job trains if a history has begun, or if groups outside the record's quorum may hold
+    # training state. `forgotten` is None if there are no such groups. Any tuple means that there
+    # may be some, even an empty tuple: their names are then unknown.
     may_others_hold_state = record.forgotten is not None
     return JobPhase.TRAINS if record.history or may_others_hold_state else JobPhase.NEW
