@@ -49,8 +49,8 @@ from everstep.recovery.pieces import ChunkName, NotLent, Pieces, Repair
 # After one step, a difference of up to this many units of the weights' precision counts as mere
 # rounding (rounding.py).
 ROUNDINGS_MAX = 2.0
-# The script gets this many steps to register what the others' scripts have, such as a target
-# network that is copied now and then.
+# The others' scripts may have registered an object during the training, such as a target network.
+# The joiner's script gets this many steps to register that object too.
 LACKING_STEPS_MAX = 100
 
 _UNSETTLED = (
@@ -71,20 +71,19 @@ class _Progress:
     """The progress of one catch-up, from the entry until the rank is whole or has left."""
 
     report: CatchUpReport
-    # Whether the state was *exact*, equal to the donor's in every part, at the end of the last
-    # check. Until the first check, it says whether the state was exact after the entry.
+    # The entry or the most recent check has left the state *exact*: all of it equal to the donor's.
     was_exact: bool
     # The current sweep, or None once the sweeps are over and only checks remain.
     sweep: Sweep | None
-    # The entry covered the whole state, including the large tensors. Checks do not change this.
-    entered_exactly: bool = False
-    # The chunks that the last sweep has found equal to the donor's. A check may skip them.
+    # The entry has skipped nothing, not even the large tensors.
+    entry_took_all: bool = False
+    # The chunks that the most recent sweep has found equal to the donor's. A check may skip them.
     proven: set[ChunkName] = dataclasses.field(default_factory=set)
-    # This rank's optimizer has stepped since the entry, or since `was_repaired` was last set.
-    has_stepped: bool = False
-    # A check has had to replace weights.
+    # A check has had to *repair* this rank's weights: to replace some with the donor's.
     was_repaired: bool = False
-    # The number of checks at which this script still lacked a part that the donor's has.
+    # This rank's optimizer has stepped since the entry. A repair resets this to False.
+    has_stepped: bool = False
+    # The number of checks at which this script lacked an object that the donor's script has.
     lacking_steps: int = 0
 
 
@@ -107,7 +106,7 @@ class CatchUp:
         # This rank's tensors hold the job's values, though perhaps those of older steps. If so, an
         # entry may skip the large tensors.
         self.has_weights = False
-        # The last entry has overwritten some of this rank's tensors.
+        # The most recent entry has overwritten some of this rank's tensors.
         self.has_written = False
         # How far this rank has caught up. It sends this with its next vote.
         self.standing = Standing.WHOLE
@@ -167,9 +166,9 @@ class CatchUp:
         self.has_weights = True
         report.sent_bytes = sum(fetch.report.bytes_from.values())
         skipped_chunk_count = pieces.chunk_count - len(choose(pieces))
-        progress.was_exact = skipped_chunk_count == 0
-        progress.entered_exactly = progress.was_exact
-        progress.sweep = None if progress.was_exact else Sweep()
+        progress.entry_took_all = skipped_chunk_count == 0
+        progress.was_exact = progress.entry_took_all
+        progress.sweep = None if progress.entry_took_all else Sweep()
         summary = (
             f"step={move.lineage.step} from={donor.name} "
             f"fetch_ms={(time.monotonic() - began_at) * 1e3:.1f} "
@@ -186,7 +185,7 @@ class CatchUp:
         sweep = self._progress.sweep
         self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
         # The donor lets us read its state during this step only if this group's standing at the
-        # last vote was FETCHING. A group is FETCHING while any of its ranks has a sweep to do.
+        # previous vote was FETCHING. A group is FETCHING while any of its ranks has a sweep to do.
         group_standing = begun.partial[begun.rank]
         if group_standing is not Standing.FETCHING:
             return
@@ -252,8 +251,8 @@ class CatchUp:
         progress.report.add(pieces.report)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
-            # The fetch writes into the result of `state_dict()`, which may be a copy. So the parts
-            # that differ must also be loaded.
+            # The fetch has written into the tensors that `state_dict()` returned, which may be mere
+            # copies. So each part that differed must also be loaded into the script's object.
             differing = differing_parts(
                 own_state,
                 donors_state,
@@ -263,13 +262,14 @@ class CatchUp:
             )
             self._state.load_parts(donors_state, differing)
         lacking = pieces.unknown_parts or self._state.lacking_modules()
-        # `roles` is empty if the script has registered no module and no optimizer.
-        knows_weights = bool(roles)
+        # If the script has registered no module and no optimizer, `roles` is empty. `pieces` then
+        # has to guess, and lists every large tensor that it has replaced as a weight.
+        are_weights_guessed = not roles
         if lacking:
             self._wait_for_script(progress, begun.quorum_id, lacking)
-        elif progress.entered_exactly and not knows_weights:
-            # The entry has copied every tensor. A tensor that differs now need not be a weight: it
-            # may differ between groups on purpose. So no difference counts as a fault.
+        elif are_weights_guessed and progress.entry_took_all:
+            # The entry has left no tensor outdated. So a tensor that differs now may well be one
+            # that differs between groups on purpose, and is not counted as a repaired weight.
             self._update_standing(progress, begun.quorum_id, repairs=())
         else:
             self._update_standing(progress, begun.quorum_id, pieces.replaced_weights)
@@ -294,9 +294,12 @@ class CatchUp:
         """
         faults = repairs
         if progress.was_exact and progress.has_stepped:
-            # The differences come from this rank's own step. Those from rounding are no faults.
+            # The weights equalled the donor's before this rank's optimizer stepped. That step may
+            # round differently than the donor's, so only larger differences are faults.
             faults = [repair for repair in repairs if repair.roundings > ROUNDINGS_MAX]
-        if not faults or not self._comparison.expects_equal_weights:
+        # Some jobs tolerate unequal weights, such as those that have turned the comparison off.
+        are_weights_accepted = not faults or not self._comparison.expects_equal_weights
+        if are_weights_accepted:
             if progress.has_stepped:
                 self.standing = Standing.WHOLE
         elif progress.was_repaired and progress.has_stepped:

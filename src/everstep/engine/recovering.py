@@ -52,12 +52,13 @@ class Recovery:
         # The donor's side and the joiner's side of a join in which the members keep training.
         self.lender = Lender(presence, state, comparison)
         self.catch_up = CatchUp(presence, state, comparison)
-        # What this rank's tensors hold, and who serves the state where in the current quorum.
+        # Tracks whether this rank's tensors really hold the job's state.
         self.held = HeldState(presence, state, self.catch_up)
+        # Knows the current quorum, and the address at which each member lends its state.
         self.transfers = QuorumTransfers(presence)
         # The Stepper calls this directly when this group is a joiner.
         self.take_over = TakeOver(presence, state, self.held, self.catch_up, self.transfers)
-        # The newest failure round at the time when this rank last began to build a process group.
+        # The newest failure round that `settle` has seen.
         self._round = NO_ROUND
         self._is_state_checked = False
         # The steps that this rank has seen commit. All ranks of a group count alike.
@@ -66,7 +67,7 @@ class Recovery:
 
     @property
     def is_torn(self) -> bool:
-        """Whether this rank's tensors hold pieces of a state that is not proven to be the job's."""
+        """Whether a transfer has written into this rank's tensors, and the result is unproven."""
         return self.held.is_torn
 
     # ---- disk
@@ -96,9 +97,11 @@ class Recovery:
     def settle(self, quorum: Quorum, claim: Claim, journal: StepJournal) -> None:
         """Build the quorum's process group, exchange claims, and lend the state to any joiners.
 
-        In the middle of a step, the members also exchange the reduction results that only some of
-        their scripts have. A member with the state returns once the joiners have fetched it. Raises
-        StepInterrupted if a collective fails.
+        A failure may have interrupted a step when only some members had a reduction's result. The
+        other members receive that result here.
+
+        On a member that has the state, this call returns only after the joiners have fetched the
+        state. Raises StepInterrupted if a collective fails.
         """
         presence = self._presence
         # A claim has a lineage only if this group has the state, or is to begin the job's history.
@@ -149,11 +152,11 @@ class Recovery:
         # call it together, so it is skipped if one of them runs release 0.2, which lacks it.
         if all(each.warms_up for each in claims):
             group.warm_up()
-        # Some members' scripts may have received more of this step's results than others.
+        # `units` counts the reduction results that a member's script has received in this step.
         units = [each.claim.units for each in claims]
         if min(units) < max(units):
             journal.share_missing_results(group, claim.units, min(units), max(units))
-        # Give the claims to the machine, which calls their exchange "the barrier".
+        # Give the claims to the machine. "Barrier" is the machine's word for their exchange.
         presence.feed(BarrierEnded(quorum.id, tuple(each.claim for each in claims)))
         plan = self._await_plan(quorum)
         if plan is not None:
@@ -201,7 +204,7 @@ class Recovery:
         rank no joiner to serve, the rank only waits.
 
         The wait is a barrier, which each joiner enters after its fetch. A joiner that will run
-        along (a partial member) fetches only a part of the state before it enters.
+        along (a partial member) fetches only a part of the state now, and the rest in later steps.
 
         Raises StepInterrupted if the barrier fails. Even then, no joiner reads the tensors after
         this call has ended.
@@ -218,11 +221,12 @@ class Recovery:
                         self.transfers.describe(plan.lineage, each, plan.donors_of(each))
                         for each in joiners
                     ]
-                    # The kind of snapshot depends on whether the joiner will run along. That is the
-                    # same for all these joiners, so the first one's snapshot serves them all.
+                    # A joiner that will run along needs another kind of snapshot. Either all these
+                    # joiners run along or none does, so the first one's snapshot serves them all.
                     snapshot = self._snapshot(plan, joiners[0])
                     shared_key = transfers[0].key
-                    # Callbacks run in reverse order, so the snapshot is revoked first.
+                    # When the wait ends, the snapshot must first be revoked, and then withdrawn.
+                    # `loans` runs its callbacks in reverse order.
                     loans.callback(presence.transport.withdraw, shared_key)
                     loans.callback(snapshot.revoke)
                     presence.transport.offer(snapshot, transfers)
@@ -239,8 +243,8 @@ class Recovery:
         """Count the time from now on as waiting for joiners."""
         presence = self._presence
         with presence.changed:
-            # `book` lets the machine choose how the time counts. The machine sees the joiners in
-            # its plan, and chooses "waiting".
+            # `book` lets the machine choose the account to which the time is added. The machine
+            # sees the joiners in its plan, and chooses "waiting".
             presence.timekeeper.book(presence.replica.next_move())
 
     def _snapshot(self, plan: RecoveryPlan, joiner: int) -> Snapshot:
@@ -253,5 +257,5 @@ class Recovery:
         if is_before_first_step:
             # There is no training to lose yet, so an error here is simply raised.
             return Snapshot.lend(self._state.save())
-        # `lend` turns an error into a refusal, so that this rank trains on.
+        # `LiveState.lend` turns an error into a refusal, so that this rank trains on.
         return self._state.lend()

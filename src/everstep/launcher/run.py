@@ -71,10 +71,11 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         # Run a plain world, or the groups that the command line names.
         if settings.replica_groups:
             log_which_node_is_needed(settings)
+            # `access.hosted` is the lighthouse that runs in this agent, or may after a failover.
             if access.hosted is not None:
-                # The lighthouse, or this agent's door to it, is on this node. So its URL may
-                # resolve to loopback here. The workers would then listen on loopback, where other
-                # nodes cannot reach them.
+                # Give the workers a URL with this node's outside address, since they listen on the
+                # address from which they reach the lighthouse. Finding that address may mean a wait
+                # for another node to connect. A signal during the wait ends this agent.
                 with automatic_groups.leaving_on_signals(settings):
                     lighthouse_url = url_for_named_groups(settings, lighthouse_url, access.hosted)
         code = _run_agent(settings, budget, lighthouse_url, notifier)
@@ -100,12 +101,13 @@ def _run_automatic_groups(
     log.info("%s: %s", why, automatic_groups.described(settings))
     if automatic_groups.has_several_nodes(settings):
         log_which_node_is_needed(settings)
-        # A regrouped world switches the lighthouse's failover on here, if the job allows it. That
-        # may change `access.url`, so the notifier is given the URL again.
+        # If the job began as a plain world, `regroup` now switches the lighthouse's failover on,
+        # where the job allows failover. `access.url` may change, so the notifier gets it again.
         access.regroup()
         notifier.follow(link_target(settings, access.url))
-        code = _run_as_group(settings, budget, access, notifier)
+        code = _run_node_as_group(settings, budget, access, notifier)
         if code == CODE_OK and access.hosted is not None:
+            # The other nodes may still need the lighthouse in this agent.
             wait_for_other_nodes(access.hosted)
     else:
         worker_groups = automatic_groups.groups_of_workers(settings)
@@ -114,7 +116,7 @@ def _run_automatic_groups(
     return code
 
 
-def _run_as_group(
+def _run_node_as_group(
     world: JobSettings,
     budget: BudgetPolicy | None,
     access: Access,
@@ -132,12 +134,14 @@ def _run_as_group(
             return CODE_OK
         log.info("this node is replica group %d; the job has %d", seat.number, seat.groups)
         if access.hosted is not None:
+            # As in `run`, give the workers a URL with this node's outside address.
             lighthouse_url = url_for_workers(
                 lighthouse_url, access.hosted, world.options.local_addr
             )
         node_group = automatic_groups.group_of_node(world, seat)
         code = _run_agent(node_group, budget, lighthouse_url, notifier, seats)
-        # The training is complete if the job has ended, unless an operator has stopped it.
+        # `seats.closed` is the lighthouse's message that the job has ended. The training is then
+        # complete, unless an operator has stopped the job.
         access.is_complete = seats.closed is not None and not seats.closed.is_stopped
         return code
 
