@@ -30,7 +30,7 @@ class Rival(msgspec.Struct, frozen=True):
 
 
 def awaited_groups(state: JobState, now: float) -> dict[str, float]:
-    """Return the missed groups that the job waits for, each with the time since it is missed."""
+    """Return the missed groups that the job waits for, and when each of them went missing."""
     if state.current is None:
         # There is no quorum. Begin with `state.missed`, which lists the groups that may hold state.
         # That list also has the strangers: groups that have said Hello with state, and were told to
@@ -50,12 +50,13 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
     missed = {}
     for member in state.known_members:
         cause = state.suspects.get(member)
-        # The member has answered the round, waits to join without state, or is proven dead.
+        # Skip a member that has answered the round, waits to join without state, or is proven dead.
         if member in reports or member in state.joiners or cause in KNOWN_DEAD:
             continue
         if _has_newer_joiner(state, member):
             continue
-        # `unanswered` lists the members whose answers the round still needs.
+        # `unanswered` lists the members whose answers the round still waits for. A member is
+        # normally taken off that list when it becomes a suspect.
         is_answer_needed = member in state.round.unanswered
         # Skip a member from which the job needs nothing: another member has the state, and the
         # round can be decided without this one.
@@ -64,9 +65,10 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
         # A member has a return deadline until it first connects to this lighthouse.
         has_never_connected = member in state.return_deadlines
         is_suspect = cause is not None
-        # A suspect is missed if the round is still open although no more answers are due. While
-        # answers are due, they may yet let the job go on without the suspect.
-        if has_never_connected or (is_suspect and not state.round.unanswered):
+        # A suspect counts as missed only once the round has all the answers that it waits for.
+        # Until then, another member's answer may still let the job go on without the suspect.
+        are_all_answers_in = not state.round.unanswered
+        if has_never_connected or (is_suspect and are_all_answers_in):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
             # The member is missed since it fell silent, or at the latest since the round opened.
@@ -100,7 +102,7 @@ def has_just_begun(state: JobState, now: float) -> bool:
             # The lighthouse cannot tell which groups hold the state, as after a damaged journal. So
             # it waits even if no group is missed by name.
             return True
-        # Groups have to find this lighthouse only if it succeeds one that has served the job.
+        # Groups have to find this lighthouse only if an earlier lighthouse has served the job.
         # Normally the epoch shows that: it begins at 1, and each restart raises it. If the journal
         # is lost, the only sign is that groups arrive with state, as strangers.
         is_successor = state.epoch > 1 or bool(state.strangers)
@@ -110,6 +112,8 @@ def has_just_begun(state: JobState, now: float) -> bool:
     if have_all_connected:
         return False
     is_any_group_missed = bool(awaited_groups(state, now))
+    # Before a failure round opens, no group counts as missed. But if no group at all is connected,
+    # the job is waiting all the same.
     is_nobody_connected = not state.roster.groups
     return is_any_group_missed or is_nobody_connected
 
@@ -167,9 +171,9 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
 
 def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
-    # `rival.groups` is empty if this is the quorum's state, and each holder has the same group
-    # name as some stranger (rivals.py). No command can be offered then, because
-    # `everstep keep NAME` would pick the stranger's state.
+    # If a member of the quorum and a stranger have the same name, `everstep keep NAME` picks the
+    # stranger's state. So rivals.py omits such names when it lists the holders of the quorum's
+    # state. If no name is left, there is no command that keeps the quorum's state.
     if not rival.groups:
         return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"
