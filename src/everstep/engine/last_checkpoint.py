@@ -1,7 +1,9 @@
 """Writes the checkpoint at the end of a job, if that is this group's task.
 
 `Engine.end` calls this as the group leaves the job. Only one group writes, the *writer*. Of the
-groups that made the most recent step and are still in the quorum, the writer is the first.
+groups that made the most recent step and are still in the quorum, the writer is the first. The
+engine chooses a writer at every committed step. That group may leave before the job ends, so this
+file chooses again.
 
 A group never writes in these three cases. The flag `replica.others_stay` marks the first two.
 
@@ -38,15 +40,15 @@ class LastCheckpoint:
     def write_before_leaving(self) -> None:
         """Write the checkpoint early, while this group is still a member of the quorum.
 
-        This is for a quorum in which some group has returned after a failure. Such a group's loop
-        may run past the job's end. The returned group then waits in its next step until the older
-        groups have left (core/lighthouse/ending.py).
+        This is for a quorum in which another group has *returned*: it has rejoined after a failure.
+        The returned group's loop may run past the job's end. That group then waits in its next step
+        until the older groups have left (core/lighthouse/ending.py).
 
-        Writing before leaving makes use of that wait. If the writer dies while it writes, the
-        returned group is still there, and holds the training state.
+        By writing before it leaves, the writer keeps the returned group waiting. If the writer dies
+        while it writes, the returned group still holds the training state.
         """
-        # A group of several ranks keeps the choice that it made at the most recent step. The quorum
-        # may still change, so if the ranks chose again now, they could choose different writers.
+        # Only a group of one rank can safely choose again now. The quorum may still change, so
+        # several ranks could choose different writers. They keep the most recent step's choice.
         if self._presence.group_size == 1:
             self._choose_writer_again()
         with self._presence.timekeeper.section("checkpoint"):
@@ -59,7 +61,7 @@ class LastCheckpoint:
         self._write()
 
     def _choose_writer_again(self) -> None:
-        """Choose the writer. The group chosen at the most recent step may have left since."""
+        """Work out whether this group is the writer now, and tell `checkpoints`."""
         if self._is_torn:
             return
         is_first = self._main_rank.participating_rank(self._presence) == 0

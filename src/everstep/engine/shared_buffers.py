@@ -1,8 +1,8 @@
 """Decides when a module's buffers, such as BatchNorm's statistics, are copied between groups.
 
 As under torch's DDP, each group has buffers of its own from one forward pass to the next, and
-`step()` leaves them alone. The *first group* is the lowest-ranked group that made the last step, so
-it is never one that has just rejoined. Its buffers reach the others in two ways:
+`step()` leaves them alone. The *first group* is the lowest-ranked group that made the most recent
+step, so it is never one that has just rejoined. Its buffers reach the others in two ways:
 
     sent     A forward pass that trains begins with a broadcast of the current buffers, which are
              written into the module at once.
@@ -22,7 +22,7 @@ forward passes cannot broadcast, and use the kept values instead:
 
 The kept values never overwrite a buffer that the script has written to since the vote.
 
-Between two steps, the groups' buffers differ. So do those of derived models, such as an EMA.
+Between two steps, buffers differ from group to group, also in a derived model such as an EMA.
 Buffers must therefore never be compared between groups, and a joiner may take them from any member.
 """
 
@@ -80,7 +80,7 @@ class _Step:
 
     # This rank's values before the first pass that trained. They are restored if the step aborts.
     rollback: torch.Tensor | None = None
-    # Whether the next pass broadcasts. As in torch's DDP, it does not after a pass in `no_sync()`.
+    # Whether the next pass broadcasts. As in torch's DDP, a pass in `no_sync()` makes this False.
     sends_next: bool = True
     has_sent: bool = False
     # `before_vote` sets this. If the step commits, it becomes `SharedBuffers._kept`.
@@ -140,7 +140,7 @@ class SharedBuffers:
         """Prepare for a direct call of the module, which bypasses the wrapper.
 
         A hook on the inner module calls this method, so it also runs within each call of the
-        wrapper. There it repeats no work, since a step saves its buffers for a rollback only once.
+        wrapper. That is harmless: `_save_for_rollback` takes only one snapshot in a step.
         """
         self._is_inner_called = True
         if self._is_wrapper_called:
@@ -159,7 +159,8 @@ class SharedBuffers:
         """Whether this pass is in training mode without gradients, as in reinforcement learning.
 
         Such a *rollout* changes the buffers. Under torch's DDP the next training pass sees those
-        changes, since DDP skips the broadcast after a pass without gradients.
+        changes, since DDP skips the broadcast after a pass without gradients. This class preserves
+        the changes too, within the limits that `_write_broadcast` describes.
         """
         return self._module.training and not torch.is_grad_enabled()
 
@@ -168,7 +169,8 @@ class SharedBuffers:
             return False
         holds_part = copies is None and self._engine.presence.group_size > 1
         # The broadcast is an *optional* reduction: the step can do without it. `makes_optional`
-        # becomes False once the groups make different numbers of forward passes, or are likely to.
+        # says whether the job still makes such reductions. They are turned off once the groups make
+        # different numbers of forward passes, or are likely to.
         return not holds_part and self._engine.stepper.makes_optional
 
     def _save_for_rollback(self) -> torch.Tensor | None:
@@ -193,7 +195,8 @@ class SharedBuffers:
                 Broadcast(this_groups_snapshot, self._engine.is_first_in, received.append, what)
             )
         if not self._engine.stepper.makes_optional:
-            # The broadcast was dropped: the groups turned out to make different forward passes.
+            # `reduce_optional` has just found that the groups make different numbers of forward
+            # passes, and has dropped the broadcast.
             self._prepare_without_broadcast()
         elif received:
             self._step.has_sent = True
@@ -202,12 +205,12 @@ class SharedBuffers:
     def _write_broadcast(self, snapshot: torch.Tensor) -> None:
         """Write a broadcast's values into the module.
 
-        Exception: right after a rollout, the small buffers are left as they are. They got the first
-        group's kept values before the rollout, and the rollout has changed them since. Writing the
-        broadcast would undo those changes.
+        Exception: right after a rollout, the buffers in `self._small` are skipped. Before the
+        rollout they got the kept values, and then the rollout changed them. Writing the broadcast
+        would undo those changes.
 
-        The other buffers are written even then. There may have been no kept values for them (see
-        `before_vote`), so only this broadcast is sure to bring them the first group's values.
+        The exception covers only `self._small`, because the kept values may hold no other buffer
+        (see `before_vote`). The other buffers need this broadcast to get the first group's values.
         """
         skipped_places = self._small.places if self._follows_rollout else ()
         self.all.write(snapshot, skipped={place.name for place in skipped_places})
@@ -221,7 +224,7 @@ class SharedBuffers:
         if self._engine.is_evaluating:
             return
         self._save_for_rollback()
-        # After a rollout, the buffers keep the rollout's changes.
+        # Apply the kept values, except after a rollout, whose changes must stay in the buffers.
         if self._kept is not None and not self._follows_rollout:
             self._kept.apply()
         self._follows_rollout = self._is_rollout
@@ -231,9 +234,9 @@ class SharedBuffers:
     def before_vote(self, copies: Copies | None) -> None:
         """Start the broadcast of the first group's buffers, for the others to keep.
 
-        If a forward pass of this step has broadcast, only what a validation usually needs is sent
-        again: the small buffers in the `state_dict()`. So a large buffer, such as an attention
-        mask, travels only as often as under torch's DDP.
+        A forward pass of this step may have broadcast all buffers already. In that case, only what
+        a validation usually needs is sent again: the small buffers in the `state_dict()`. So a
+        large buffer, such as an attention mask, travels only as often as under torch's DDP.
         """
         buffers = self._small if self._step.has_sent else self.all
         if not len(buffers) or not self.are_shared:

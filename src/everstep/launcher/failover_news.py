@@ -44,7 +44,10 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
     if meeting.is_alone or meeting.failover is not Failover.OFF:
         return
     remedy = "give --failover on three or more nodes"
-    if not settings.replica_groups and settings.node.max_nodes == 2:
+    # The groups are either named on the command line, and listed in `settings.replica_groups`, or
+    # automatic. A job of automatic groups gets failover by default if it has three nodes or more.
+    are_groups_automatic = not settings.replica_groups
+    if are_groups_automatic and settings.node.max_nodes == 2:
         remedy = "use three or more nodes"
     host, _ = host_and_port(meeting.endpoints[0])
     log.info(
@@ -63,8 +66,8 @@ class CouncilNews:
         self._target = target
         # The job's entry in link/known_nodes.py. It is written again whenever the voters change.
         self._known = known
-        # launcher/failover.py sets this to True while the job has no replica groups, and so no
-        # failover. Nothing is logged then, and no voters are stored.
+        # A job may begin without replica groups, and get failover only when it restarts as groups.
+        # Until then launcher/failover.py keeps this True: nothing is logged, and no voter stored.
         self.is_quiet = False
         self._leader: Peer | None = None
         self._voters: tuple[Peer, ...] = ()
@@ -92,8 +95,8 @@ class CouncilNews:
     def forget_job(self, *, finished_with: str) -> None:
         """Drop the stored voters, since the job has ended. Call this after the `watching` block.
 
-        `finished_with` is the council's id if the training is complete, and otherwise "". The next
-        agent on this machine does not join that council.
+        If the training is complete, pass the council's id as `finished_with`. The id is stored, so
+        that the next agent on this machine stays out of the finished council. Otherwise pass "".
         """
         self._store(msgspec.structs.replace(self._known, voters=(), finished_with=finished_with))
 

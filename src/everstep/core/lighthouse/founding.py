@@ -35,9 +35,9 @@ JOB_FINISHED = Refused(
 GIVEN_UP = (
     "the operator gave up the state that this group holds: start it again, from its checkpoint"
 )
-# These causes show that a member has gone, and is not merely silent, slow or faulty. PROCESS_EXITED
-# and LEFT (together KNOWN_DEAD) prove by themselves that its state is lost. LINK_CLOSED and
-# SUPERSEDED prove that only once a newer process of the same group waits to join.
+# These causes show that a member has gone, and is not merely silent, slow or faulty. With
+# PROCESS_EXITED or LEFT (together KNOWN_DEAD), the member's state counts as lost at once. With
+# LINK_CLOSED or SUPERSEDED, it counts as lost when a newer process of the same group waits to join.
 SIGNS_OF_DEATH = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
 
 
@@ -74,7 +74,10 @@ class Founding:
 
     @property
     def is_advice_withheld(self) -> bool:
-        """Whether `why_waiting` names no way out, since absent groups still had time to connect."""
+        """Whether `why_waiting` lacks the usual advice on how the operator can end the wait.
+
+        Just after the lighthouse's start that advice is withheld, since groups may yet connect.
+        """
         return bool(self.why_waiting) and self._is_advice_withheld
 
     def try_found(self, now: float) -> list[Effect]:
@@ -99,8 +102,8 @@ class Founding:
             return []
         if self._deadline is None:
             self._deadline = now + state.config.join_timeout_s
-        # This method runs after each Hello. So it reads only the Hello of the newest joiner, and
-        # keeps the highest numbers that it has seen.
+        # Each joiner's Hello says how many groups the job expects and needs. The highest numbers
+        # count. This method runs after each Hello, so it has to read only the newest joiner's.
         newest = self._roster.of(next(reversed(self._joiners)))
         if newest is not None:
             self._expected_replicas = max(self._expected_replicas, newest.hello.expected_replicas)
@@ -165,7 +168,7 @@ class Founding:
         Silence is not enough, because a member that cannot be reached may still be training.
         """
         state = self._state
-        # This is decided only during a round, once the round waits for no further answer.
+        # Go on only if a failure round is open, and waits for no further answer.
         if (
             state.round is None
             or state.round.unanswered
@@ -176,12 +179,13 @@ class Founding:
         if not self._has_every_member_lost_state():
             return []
         stateless = self._stateless_members()
-        # The history is kept until the job can go on in one of two ways. Groups without state can
-        # found a new history. Or the job can continue from the state of a *stranger*, a process
-        # that holds state outside of the quorum.
+        # Keep the history while nobody is here to go on with the job. Joiners and stateless members
+        # could found a new history. A *stranger*, a process that holds state outside of the quorum,
+        # could continue from that state.
         if not self._joiners and not stateless and not state.strangers:
             return []
-        # Record that the members' groups hold no state. Skip a group that also has a stranger.
+        # Record that the members' groups hold no state. The exception is a group of which another
+        # process is a stranger, since that process does hold state.
         for member in state.known_members:
             if member.replica_id not in state.strangers:
                 state.note_gone(member.replica_id)
@@ -249,11 +253,14 @@ class Founding:
         return [state.persist(), *closing]
 
     def _close_links_of_the_dead(self) -> list[Close]:
-        """Close the open links of members that count as dead, so that a living one says Hello.
+        """Close the links that are still open to members that count as dead.
 
-        The operator may have given up a process that was only frozen. When it wakes, it would
-        otherwise wait for a Grant that never comes. A stuck member's link stays open, since its
-        link thread would offer a state that its hung script cannot hand over.
+        Suppose that the operator declares a member dead whose process is only paused. Later the
+        process wakes up. With an open link, it would wait for a Grant that never comes. With a
+        closed link, it connects again and says Hello.
+
+        Exception: the link of a *stuck* member, whose script hangs, stays open. Its link thread
+        would say Hello and offer the member's training state, which the script cannot hand over.
         """
         state = self._state
         dead = [
@@ -269,8 +276,9 @@ class Founding:
 
         Nothing is founded yet in two cases:
 
-        - A joiner was kept out for running another release, and the job trained on meanwhile. The
-          checkpoint that the joiner has loaded may be outdated, so it is told to start again.
+        - A joiner may be outdated. It loaded a checkpoint, and was then kept out of the previous
+          history for running another release. That history trained on, and may have saved newer
+          checkpoints. So the joiner is told to start again.
         - No joiner can be chosen, because none runs the same release on all its ranks.
         """
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]

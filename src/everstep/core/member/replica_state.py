@@ -116,7 +116,7 @@ class ReplicaState:
         self.phase = Phase.RUNNING
         # Whether it has voted ok in this attempt. It is None until it has voted.
         self.vote: bool | None = None
-        # A vote also names the quorum, such as a proposed one, that it wants for the next step.
+        # The quorum that it has voted to use for the next step, such as a proposed quorum.
         self.voted_for: QuorumId | None = None
         # The entry that extends the lineage if the step commits. It is fixed with the vote.
         self.tag: LineageEntry | None = None
@@ -137,10 +137,10 @@ class ReplicaState:
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # Normally a member that reports no state has never voted in its quorum. A commit needs
-        # every vote, so the lighthouse concludes that the quorum has committed no step. This flag
-        # (sent as `Report.has_dropped`) marks the two exceptions: the member has run along (P1), or
-        # it has voted and then dropped its weights because they differed from the others'.
+        # It reports no state, but steps may have committed with its vote. That happens when it has
+        # run along (P1), or has voted and then dropped weights that differed from the others'.
+        # The lighthouse gets this flag as `Report.has_dropped`, to tell such a member from a joiner
+        # that has never voted. A commit needs every vote, so that joiner's quorum has made no step.
         self.may_have_voted_without_state = False
 
         self._init_end()
@@ -196,7 +196,7 @@ class ReplicaState:
     def _init_heartbeats(self) -> None:
         """Set up what the heartbeats report."""
         self.stopwatch = Stopwatch()
-        # The newest failure round that `book` has seen.
+        # The value of `self.round` at the most recent call of the method `book`.
         self._round_booked = NO_ROUND
         # The latest report on its *fetch*, the copying of the state from another member.
         # Heartbeats carry the report until `_recovery_until`.
@@ -281,8 +281,8 @@ class ReplicaState:
     def awaits_plan(self) -> bool:
         """Whether the recovery plan is still to come.
 
-        The plan comes when all ranks of this group are through the barrier. After a failure, or
-        once the group has left, no plan comes, so this is False.
+        The plan comes when all ranks of this group are through the barrier. No plan comes if a
+        failure interrupts the barrier, or if the group has left the job.
         """
         is_undecided = self.plan is None and not self.is_settled and not self.is_in_doubt
         return is_undecided and self.quorum is not None and not self.is_frozen and not self.has_left
@@ -308,7 +308,10 @@ class ReplicaState:
 
     @property
     def has_leader_begun(self) -> bool:
-        """Whether the leader has begun this rank's next attempt. It is True only on followers."""
+        """Whether the leader is ahead, and has begun this rank's next attempt.
+
+        A leader is never ahead of itself. Follower overrides this property.
+        """
         return False
 
     # ---- what the training thread does next
@@ -332,8 +335,8 @@ class ReplicaState:
         if self.is_in_doubt:
             return Wait("a collective failed; the lighthouse decides")
         if not self.is_settled:
-            # Build ends with the barrier, which yields the plan. Only a member without a lineage
-            # must then Recover before it is settled.
+            # Build comes first. It ends with the barrier, which yields the plan. A member that holds
+            # the state is then settled. A member without a lineage must still Recover.
             if self.plan is not None and self.lineage is None:
                 return self._move_to_recover(self.quorum, self.plan)
             return Build(self.quorum, self._claim())
@@ -354,8 +357,8 @@ class ReplicaState:
 
     def _move_to_vote(self, quorum: Quorum) -> Move:
         """Return Vote, or Wait if the quorum is too small to commit and no other is proposed."""
-        # Only the first vote of an attempt checks the quorum's size. A vote that is cast again
-        # after a failure keeps its first value, however few members are left.
+        # If a failure interrupts a vote, the member may have to vote again. It then repeats its yes
+        # or no, however few members are left. So only an attempt's first vote checks the size.
         is_first_vote = self.vote is None
         lacks_members = is_first_vote and self._is_below_minimum(quorum)
         if not lacks_members:
@@ -391,13 +394,13 @@ class ReplicaState:
     # ---- what the member tells the other members and the lighthouse
 
     def _claim(self) -> Claim:
-        """Return this member's state, as it tells the other members in the barrier."""
+        """Return what this member tells the other members about itself in the barrier."""
         return Claim(
             self.lineage if self.holds_state else None,
             self.attempt,
             self.units,
-            # A member that wants to leave forbids running along. All members then pause while the
-            # joiners fetch the state, and the joiners have it sooner.
+            # A member that wants to leave lets no joiner run along. Joiners get the state sooner
+            # that way, because all members pause for the transfer.
             runs_along=self.runs_along and not self.wants_to_leave,
             is_partial=self.is_partial,
             has_older_state=self._has_older_state,
@@ -406,7 +409,7 @@ class ReplicaState:
         )
 
     def report(self) -> Report:
-        """Return this member's state, as Hello and Ready report it."""
+        """Return what this member tells the lighthouse about itself in Hello and Ready."""
         return Report(
             member=self.member,
             quorum_id=self.quorum.id if self.quorum is not None else None,
@@ -423,7 +426,7 @@ class ReplicaState:
         )
 
     def hello(self) -> Hello:
-        """Return the first message on a link, which describes this member's whole state."""
+        """Return the first message on a link, which describes this member in full."""
         config = self.config
         known = self._known_quorums.values()
         last = self.quorum or max(known, key=lambda quorum: quorum.id, default=None)
@@ -439,7 +442,8 @@ class ReplicaState:
             init_sync=config.init_sync,
             start_step=config.start_step,
             workers=config.workers,
-            # The quorum is sent only after the lighthouse has refused this member as a stranger.
+            # Usually the quorum's id, in `report`, is enough. The member list is added only after
+            # the lighthouse has refused this member as a stranger.
             quorum=self.quorum if self._link.stranger_because else None,
             gone=tuple(self._suspects)[:NAMES_MAX] if self.quorum is not None else (),
             script=config.script,
@@ -457,8 +461,9 @@ class ReplicaState:
         if self._link.next_beat_at is not None:
             stopwatch.note_heartbeat(self._link.next_beat_at, now)
         if not self.holds_state:
-            # Some rank of this group may still be fetching, even if this rank is done. So put off
-            # the time at which heartbeats stop carrying the fetch's report.
+            # Heartbeats carry the fetch's report while the group lacks the state, and for
+            # REPORT_REPEAT_S longer. The end of this rank's own fetch would be too early to stop:
+            # another rank of the group may still be fetching.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None
@@ -536,7 +541,8 @@ class ReplicaState:
             and self.quorum is not None
             and self._is_below_minimum(self.quorum)
         )
-        # Some members have entered this quorum without state, and no step has committed since.
+        # Some members have entered this quorum without state, and the job is still at the step at
+        # which they entered. Until the next commit, the time counts as waiting for those joiners.
         awaits_joiners = (
             self.plan is not None
             and len(self.plan.source_of) > 0  # one entry for each rank without state
@@ -604,9 +610,9 @@ class ReplicaState:
     def _recall(self, quorum_id: QuorumId) -> Quorum | None:
         """Return the member list of this quorum, or None if it is no longer kept.
 
-        The member's own quorum is always found, because the lighthouse may use it as a base after
-        any Hello. `_known_quorums` alone would not do: many proposals during one step can push the
-        own quorum out of it.
+        After any Hello, the lighthouse may use the member's current quorum as a base. But many
+        proposals during one step can push that quorum out of `_known_quorums`. So this method also
+        looks at `self.quorum`.
         """
         if quorum_id in self._known_quorums:
             return self._known_quorums[quorum_id]
