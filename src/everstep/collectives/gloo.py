@@ -8,7 +8,8 @@ Gloo's own abort does nothing. So we abort a group by *severing* its sockets: we
 on their receiving side, which wakes the threads that wait on them. gloo_sockets.py finds and severs
 the sockets.
 
-Even severing does not wake every operation. One that sleeps on is *stuck* (gloo_work.py).
+Even severing does not wake every operation. An operation that stays asleep is *stuck*, and sleeps
+until its own timeout (gloo_work.py).
 """
 
 import re
@@ -32,9 +33,9 @@ from everstep.collectives.wires import VotePort, Wires
 from everstep.core.types import host_and_port, joined
 from everstep.errors import PeerLost
 
-# When its sockets are severed, an operation usually fails within milliseconds. If it has not after
-# this time, it is *stuck*, and will sleep until its own timeout (gloo_work.py). It is then *given
-# up*: it keeps its tensor, and the member goes on without waiting for it.
+# When its sockets are severed, an operation usually fails within milliseconds. An operation that is
+# still running after this time counts as stuck. It is *given up*: it keeps its tensor, and the
+# member goes on without waiting for it.
 GIVE_UP_AFTER_S = 0.05
 # How long `take_down` waits for the group's operations. Training goes on meanwhile.
 TAKE_DOWN_TIMEOUT_S = 1.0
@@ -51,7 +52,7 @@ class _Introduction(msgspec.Struct, frozen=True, array_like=True):
     gloo: bytes
     # Where this member accepts the connections for votes (wires.py).
     votes: VotePort
-    # The payload that this member passed to `configure`.
+    # The member's *payload*: bytes for the other members, passed to `configure` (rebuilt.py).
     said: bytes
 
 
@@ -135,8 +136,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
 
         The peers keep sending until they learn of the abort. A closed socket would answer them with
         a reset, which can leave their send stuck. So the severed sockets stay open for a moment,
-        until a timer closes them. Exception: pass `is_idle=True` if no operation is pending, and
-        the sockets are closed at once.
+        until a timer closes them.
+
+        If no operation is pending, pass `is_idle=True` to close the sockets at once instead.
         """
         with self._cut_lock:
             self._first_cut_at = self._first_cut_at or time.monotonic()
@@ -216,9 +218,10 @@ class GlooGroup(QuorumGroup[GlooWork]):
         running = (pending.running_work() for pending in tuple(self._pending))
         stuck = [work for work in running if work is not None]
         if self._gloo is not None and stuck:
-            # Freeing torch's group would block until these operations time out, so `park` keeps it
-            # alive. Its thread must stop polling the severed sockets, or it would use a whole core.
+            # A severed socket is always readable, so Gloo's polling thread would use a whole core.
             self._sockets.hide_from_epoll()
+            # Freeing torch's group would block until the stuck operations time out. `park` keeps
+            # the group alive instead.
             park(self._gloo, stuck)
         # Break the reference cycle with the operations. It would keep sockets and a thread alive.
         self._pending.clear()
@@ -249,7 +252,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         )
         self._sockets.record_connections(among=open_sockets() - before)
         self.wires.connect(self._vote_ports)
-        # This comes last, because it makes `is_usable` true.
+        # Set `_gloo` only at the end, because that makes `is_usable` true.
         self._gloo = gloo
 
     def _exchange_introductions(self, gloo_value: bytes) -> list[bytes]:
@@ -263,8 +266,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         assert self.wires is not None
         host, _ = listen_address
         vote_port = self.wires.open(host)
-        # A *payload* is what a member has passed to `configure`, to tell the others. So far,
-        # `self.payloads` holds only our own.
+        # Until the exchange, `self.payloads` holds only this member's own payload.
         (own_payload,) = self.payloads
         own = _Introduction(joined(listen_address), gloo_value, vote_port, own_payload)
         members = list(map(_decode, self._gather("members", _encode(own))))

@@ -207,13 +207,14 @@ class _Run:
         self._inbox: queue.SimpleQueue[ToRank] = queue.SimpleQueue()
         self._meeting: Meeting | None = None
 
-        # The ranks read the server's port from the TCPStore at MASTER_ADDR and MASTER_PORT, which
-        # this rank may host. This reference keeps that store alive for slower ranks. It is dropped
-        # in `_find_store`, when a call begins in which this rank is not a spare.
+        # This is the TCPStore at MASTER_ADDR and MASTER_PORT, from which the ranks read the
+        # server's port. This rank may be its host, so we keep it alive for slower ranks until we
+        # take part in a call.
         self._launchers_store: object = None
+        # This is a second store, from which the function makes its process groups.
         self._store = CallStore()
 
-        # What this rank's function raised in the last call, and when that call ended.
+        # What this rank's function raised in the latest call, and when that call ended.
         self._error: BaseException | None = None
         self._ended_at = time.monotonic()
         # `_warn_of_threads` skips these: they are older than the first call, or were reported.
@@ -251,18 +252,19 @@ class _Run:
             stack.callback(gc.unfreeze)
             gc.freeze()
             while True:
-                was_last, result = self._make_call()
-                if was_last:
+                has_succeeded, result = self._make_call()
+                if has_succeeded:
                     return result
                 try:
                     self._clean_up()
                 except Exception:
-                    # Log what the function has raised, since no next call will log it.
+                    # The function's own error is normally logged when the next call begins. This
+                    # rank makes no next call, so log that error now.
                     log_failure(logging.ERROR, self._call.number, self._error)
                     raise
 
     def _make_call(self) -> tuple[bool, object]:
-        """Make one call. Return whether it was the last, and what the function has returned."""
+        """Make one call. Return whether it has succeeded on all ranks, and this rank's result."""
         self._send(Ready())
         begin = self._receive(Begin)
         self._explain_restart(begin)
@@ -352,13 +354,14 @@ class _Run:
         if rank not in (0, SPARE):
             self._launchers_store = None
             self._store.connect(store_address)
-        # The interrupter needs these to break off an `init_process_group` that is still waiting. A
-        # spare has none to break off. Its port is 0, or that of an earlier call's store.
+        # The interrupter needs the store's port and the world size to break off an
+        # `init_process_group` that is still waiting. On a spare the port is unset or outdated,
+        # which does no harm, since a spare never calls `init_process_group`.
         _, store_port = self._store.address
         self._interrupter.connections.store_port = store_port
         self._interrupter.connections.world_size = world_size
 
-        # Each call counts from 0 how often `init_process_group` uses the store.
+        # `uses` counts how often `init_process_group` has used the store in this call.
         self._store.uses = 0
 
     def _store_for_process_group(self) -> tuple[Store, int, int]:
@@ -369,8 +372,8 @@ class _Run:
     def _clean_up(self) -> None:
         """Free all that the failed call left behind, except what the script keeps on purpose."""
         self._ended_at = time.monotonic()
-        # `begin_clean_up` makes all collectives fail, and sets a deadline: the process ends if this
-        # method takes longer than `end_timeout_s`.
+        # `begin_clean_up` makes all collectives fail, and sets a deadline: the process ends unless
+        # `finish_clean_up` follows within `end_timeout_s`.
         self._interrupter.begin_clean_up()
         # Run the clean-ups that were registered with `at_early_end` (interrupt.py), newest first.
         callbacks = self._interrupter.early_end_callbacks

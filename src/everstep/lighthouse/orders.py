@@ -56,7 +56,7 @@ class Orders:
             self._job_ended_timer.cancel()
 
     def on_news(self, link: int, news: NodeNews) -> None:
-        """Record an agent's news. If its group hangs and its node is to blame, send it END_HUNG."""
+        """Record an agent's news. If its node is to blame for a hang, answer with END_HUNG."""
         now = time.monotonic()
         self.book.heard(link, news, now)
         if news.stall is None or not news.stall.is_overdue:
@@ -125,12 +125,11 @@ class Orders:
     def end_if_drain_hangs(
         self, name: str, get_status: Callable[[], Status | None], grace_s: float
     ) -> None:
-        """Start a timer that ends a drained member, if it is still there and holds no state.
+        """End a drained member after `grace_s`, if it is still there then and holds no state.
 
         A drained member normally leaves by itself, at its next step boundary. But suppose it is a
         partial member, and hangs while it still copies the state. It then drops out of the quorum,
-        never reaches that boundary, and its processes would stay. So after `grace_s` its agents are
-        told to end them.
+        and never reaches that boundary. Its processes stay until its agents are told to end them.
         """
         links = self.book.links_of(name)
 
@@ -171,8 +170,9 @@ class Orders:
     def stop(self, members: Iterable[str], status: Status, grace_s: float) -> None:
         """Tell the agents that the job is stopped, so that they start no group again.
 
-        Groups that have a Manager and hold state get LET_END: they leave at a step boundary, and
-        end by themselves. All other groups get END, and their agents end them with signals.
+        Groups that have a Manager and hold state leave at a step boundary, and end by themselves.
+        Their agents get the order LET_END. The agents of all other groups get END, and end the
+        workers with signals.
         """
         # If the job is stalled when it is first stopped, keep that fact for the status.
         if not self.book.is_stopped:
@@ -181,18 +181,18 @@ class Orders:
         # `is_stopped` when the job is started again with new agents.
         if self.book.groups():
             self.book.is_stopped = True
-        holders = {*members, *_strangers(status)}
+        state_holders = {*members, *_strangers(status)}
         for name in self.book.groups():
             # A *plain script* has no Manager, so it will not end by itself. Agents report a "step"
             # only for plain scripts, which is how to recognise one. A job without replica groups
             # also counts as a plain script.
             is_plain_script = status["agents"]["groups"][name]["step"] is not None or not name
-            # If the job has already ended, its former members are missing from `holders`. But they
-            # may still be writing the final checkpoint, and must be allowed to finish.
+            # A job that has already ended has no members. Its former members may still be writing
+            # the final checkpoint, and must be allowed to finish.
             may_be_saving = status["ended"] and not _holds_no_state(name, status)
             if is_plain_script:
                 order = Order(OrderKind.END, name, STOPPED)
-            elif name in holders or may_be_saving:
+            elif name in state_holders or may_be_saving:
                 order = Order(OrderKind.LET_END, name, STOPPED)
             else:
                 order = Order(OrderKind.END, name, STOPPED, _outsider_grace_s(status, grace_s))
@@ -205,9 +205,10 @@ class Orders:
         script never notices that the job is over, and its agent would wait for it forever.
         """
         self._cancel_timers()
-        # A stop or a drain must be over within `grace_s`, say 20 s. Before the job ended, the
-        # leaving members may already have waited 16 s (PATIENT_SHARE) for the hanging group.
-        # That leaves 4 s, and the timer uses half of them.
+        # The job may have ended because its members were stopped or drained. All processes should
+        # then be gone within `grace_s` of that request, say within 20 s. Before the members leave,
+        # they wait for a hanging group for PATIENT_SHARE of that time, which is 16 s. So only 4 s
+        # may be left now, and the timer fires after half of them.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             grace_left_s / 2, self._end_outsiders, get_status
@@ -219,6 +220,7 @@ class Orders:
             return
         for row in status["members"]:
             name = row["replica_id"]
+            # The activity "waiting" means that the group waits for others, rather than computing.
             if row["connected"] and not row["holds_state"] and row["activity"] != "waiting":
                 order = Order(OrderKind.END, name, OUTLIVED, within_s=0.0)
                 self._send(order, self.book.links_of(name))
@@ -252,13 +254,13 @@ def _holds_no_state(name: str, status: Status) -> bool:
 
 def _check_that_others_hold_the_state(name: str, status: Status) -> None:
     """Raise LookupError if the end of this group would lose steps that nobody else has."""
-    # These groups are in the quorum and hold state.
-    holders = {
+    # In a row, "holds_state" is about the weights, and "state" is the group's role in the job.
+    holders_in_quorum = {
         row["replica_id"]
         for row in status["members"]
         if row["connected"] and row["holds_state"] and row["state"] == "member"
     }
-    # This asks whether the group itself holds state, in the quorum or outside of it.
+    # The group `name` itself may hold state in the quorum or outside of it.
     is_holder = any(
         row["replica_id"] == name and row["connected"] and row["holds_state"]
         for row in status["members"]
@@ -266,7 +268,8 @@ def _check_that_others_hold_the_state(name: str, status: Status) -> None:
     # The "missed" groups are those that the job waits for, because they may hold its state.
     missed = {row["group"] for row in status["missed"]}
     may_hold_newest_state = name in _strangers(status) or name in missed
-    is_only_holder = is_holder and not holders - {name}
+    other_holders = holders_in_quorum - {name}
+    is_only_holder = is_holder and not other_holders
     if may_hold_newest_state or is_only_holder:
         raise LookupError(
             f"no other group that trains has the state of group {name}, so the steps since the "

@@ -18,8 +18,8 @@ For example, `everstep run --nnodes 4 train.py` starts one world of four nodes. 
 asks for replica groups, the world is *regrouped*: its rendezvous is closed, and the job goes on as
 four groups of one node each. seats.py gives each node a *seat*, which is the number of its group.
 
-The nodes stay connected to the world's rendezvous, which stays closed as long as they do. So a node
-that comes later and asks to join the world learns at once that it must ask for a seat instead.
+After a regrouping, the nodes keep their links to the world's rendezvous, and that keeps it closed.
+A node that comes later and asks to join the world is told at once to ask for a seat instead.
 """
 
 import itertools
@@ -109,7 +109,7 @@ class RendezvousMachine:
         # After a restart of the lighthouse, the machine waits for its earlier nodes to reconnect.
         # The window's `deadline` is set during that wait.
         self._return_window = ReturnWindow()
-        # Its `message` is None while the rendezvous is open.
+        # `_closure.message` tells nodes why the rendezvous is closed. It is None while it is open.
         self._closure = Closure(self._roster, config.closed_kept_s)
         # Only a world that was regrouped has seats.
         self._seats: Seats | None = None
@@ -127,8 +127,8 @@ class RendezvousMachine:
         elif isinstance(event, AdmitNode):
             out += self._group_exclusions.admit(event.node)
         elif isinstance(event, StopSeating):
-            # The operator stops the job. Ignore that if no node is here: the seats would remember
-            # the stop, and apply it to the nodes of the job's next run.
+            # The operator stops the job. Pass the stop on to the seats only while nodes are here.
+            # Otherwise the seats would remember it, and apply it to the job's next run.
             if self.is_seating:
                 assert self._seats is not None
                 out += self._seats.end(event.why, is_stopped=True)
@@ -167,7 +167,8 @@ class RendezvousMachine:
         if not self._awaits_returns and self._seats is not None:
             deadlines.append(self._seats.next_deadline())
         earliest = min((at for at in deadlines if at is not None), default=None)
-        # If the next call comes well after this deadline, the lighthouse itself was paused.
+        # If the next `tick` or `receive` comes well after this deadline, the lighthouse itself was
+        # paused.
         self._own_pauses.expect_call(earliest)
         return earliest
 
@@ -236,7 +237,7 @@ class RendezvousMachine:
             missing = self._round.size - len(self._round.ranks)
             why = f"{missing} nodes did not come back after a restart of the lighthouse"
             out += self._rounds.dissolve(why)
-        # Close the rendezvous if the round still stands and its nodes have all finished.
+        # If the round was not dissolved and its nodes have all finished, close the rendezvous.
         return out + self._check_round("the wait for its nodes is over")
 
     # ---- messages of nodes
@@ -278,9 +279,9 @@ class RendezvousMachine:
     def _on_leave(self, node: Node, reason: str, now: float) -> list[Effect]:
         out = self._remove(node, f"it left: {reason}" if reason else "it left", now)
         if self._exclusions.why_excluded(node.spec.machine_name):
-            # Normally a vacancy stays open for a while, to give the group's own node time to come.
-            # Only then may a node of another group fill it. But an excluded node will not come
-            # back. So record the vacancy as infinitely old, which lets it be filled at once.
+            # A node of another group may fill a vacancy only once the vacancy has a certain age, so
+            # that the group's own node has time to come. But this node is excluded, and will not
+            # come back. Record the vacancy as infinitely old, so that it can be filled at once.
             self._vacancies.set_lacking(
                 self._config.group, self._rounds.recount_lacking(), now=-math.inf
             )
@@ -290,11 +291,12 @@ class RendezvousMachine:
         return out
 
     def _on_close(self, node_id: str, close: CloseRendezvous) -> list[Effect]:
-        """Regroup the world, end a job whose nodes have seats, or else close the rendezvous."""
+        """Handle a node's request to close the rendezvous."""
         if close.regroups:
             return self._regroup()
         reason = close.reason[:REASON_CHARS_MAX]
         if self._seats is not None and self._seats.has(node_id):
+            # The node holds or awaits a seat, so the world is closed already. End the whole job.
             return self._seats.end(reason)
         return self._close(RendezvousClosed(f"node {node_id}: {reason}", exit_code=close.exit_code))
 
@@ -323,7 +325,8 @@ class RendezvousMachine:
 
         old = self._roster.nodes.get(spec.node_id)
         # A *nonce* is the random id of a process. So if the nonces differ, a new process claims the
-        # node_id of an old one. The old process counts as dead, unless it is still connected.
+        # node_id of an old one. If the old process is still connected, contenders.py decides
+        # between the two. Otherwise the old process counts as dead.
         if old is not None and old.spec.nonce != spec.nonce:
             if old.link is not None and old.link != link:
                 return out + self._contenders.answer(old, link, hello, now)
@@ -338,8 +341,8 @@ class RendezvousMachine:
         return out + self._welcome(link, hello, now)
 
     def _is_from_before_restart(self, hello: NodeHello) -> bool:
-        # `life` is an id that changes when the lighthouse restarts. The hello has the id that the
-        # node was last welcomed with, or "" if it never was.
+        # `life` is an id that changes when the lighthouse restarts. `hello.lighthouse` is the
+        # `life` from the node's most recent welcome, or "" if the node was never welcomed.
         return hello.lighthouse not in ("", self._config.life)
 
     def _welcome(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
@@ -368,6 +371,7 @@ class RendezvousMachine:
             self._reopen()
         out: list[Effect] = []
         if hello.is_closed:
+            # The node remembers that the rendezvous is closed. A restarted lighthouse does not.
             out += self._close(_CLOSED_BEFORE)
         elif self._closure.message is not None and not hello.is_joining:
             out.append(self._send_closed(node))
@@ -388,7 +392,7 @@ class RendezvousMachine:
 
         if self._awaits_returns and self._restoration.are_all_back:
             self._return_window.end_early(now)
-        # This does nothing while the machine still waits for nodes from before a restart.
+        # `_check_round` does nothing while nodes from before a restart are still awaited.
         return out + self._check_round("its nodes are back")
 
     # ---- a node goes
@@ -435,20 +439,21 @@ class RendezvousMachine:
     def _redirect_waiting_node(self, now: float) -> list[Effect]:
         """Update this group's vacancy, and send a waiting node to a group that lacks a node.
 
-        Only a node that gets into no round here is sent. Either it is a *spare*, because the round
-        is full, or too few nodes are here to form a round.
+        Only an *idle* node is sent, which is a node that gets into no round here. Either the round
+        is full, and the node is a *spare*, or too few nodes are here to form a round.
         """
         group = self._config.group
         node = self._rounds.idle_node()
         self._vacancies.set_lacking(group, self._rounds.recount_lacking(), now)
         if node is None or node.link is None:
             return []
+        # If this group lacks no node, the node can only be idle because the round is full.
         is_spare = not self._rounds.recount_lacking()
         if is_spare:
             # A spare may also go to an *unused* group, which has no nodes yet. Record a vacancy for
             # each unused group, since `claim` below chooses only among groups with a vacancy.
             self._vacancies.open_unused(node.spec.groups_to_choose_from, node.spec.min_nodes, now)
-        needed_in = self._vacancies.claim(group, node.spec.last_call_s, now)
+        needed_in = self._vacancies.claim(group, min_age_s=node.spec.last_call_s, now=now)
         if needed_in is None:
             return []
         # An agent of release 0.2.0 takes the group's name from `detail`.
@@ -482,11 +487,13 @@ class RendezvousMachine:
         return self._rounds.close(closed)
 
     def _regroup(self) -> list[Effect]:
-        """Close the world as regrouped, even if it is closed already, and set up the seats."""
+        """Set up the seats and close the world's rendezvous, unless it is regrouped already."""
+        # A node is here, so cancel any planned reopening.
         self._closure.reopen_at = None
         if self._seats is not None:
             return []
         self._seats = self._make_seats()
+        # If the rendezvous was closed for another reason, this message replaces the earlier one.
         self._closure.message = _REGROUPED
         return self._rounds.close(_REGROUPED)
 
