@@ -1,6 +1,6 @@
 """Splits a validation among the replica groups. The validation survives a group's death.
 
-An evaluation begins no training step. The groups that made the last step have equal weights, and
+An evaluation begins no training step. The groups that made the latest step have equal weights, and
 are at the same place of the script. Each gets a *share* of the batches. There are three stages:
 
 1. The first group sends its modules' buffers to the others (evaluation_handover.py).
@@ -11,9 +11,9 @@ are at the same place of the script. Each gets a *share* of the batches. There a
    need not agree on who has failed. All get the same bits, since neither the shares nor the order
    in which they are added change.
 
-A group that has only run along in the last step is a *listener*, and has no share. It receives the
-sums of the others, so that its script acts on the same result as theirs. Listeners count as members
-here, and have the last numbers, from `share_count` on.
+A group that has only run along in the latest step is a *listener*, and has no share. It receives
+the sums of the others, so that its script acts on the same result as theirs. Listeners count as
+members here. With 3 shares, the members 0 to 2 evaluate, and the listeners' numbers begin at 3.
 
 If the ranks of a group hold copies of the model, they divide the group's share among them. Rank r
 does all of the above with rank r of the other groups, and then the ranks of each group add up their
@@ -49,8 +49,9 @@ from everstep.errors import ConfigError
 # but at least SHARE_TIMEOUT_S.
 SHARE_TIMEOUT_FACTOR = 5.0
 SHARE_TIMEOUT_S = 60.0
-# A listener steps aside if the others have not begun the evaluation after this time. The timeout
-# doubles with each stepping aside, in case the others always need longer to reach the evaluation.
+# If the others have not begun the evaluation after this time, a listener *steps aside*: it leaves
+# the quorum, to join again later. The timeout doubles each time that happens, in case the others
+# always need longer to reach the evaluation.
 LISTENER_TIMEOUT_S = 2.0
 _EVALUATES_ALONE = (
     "its script calls manager.evaluate(), and the others have not done so within {:g} s. If the "
@@ -94,7 +95,7 @@ class Evaluation:
         listeners: tuple[MemberId, ...] = (),
         times_stepped_aside: int = 0,
     ) -> None:
-        """`members` have made the last step. `name` is the same on all of them, and is unique.
+        """`members` have made the latest step. They all pass the same `name`, which is unique.
 
         `settle` makes this member enter the new quorum after a failure. `siblings_with_copies`
         connects the ranks of this group, if each holds the whole model. `listeners` only receive
@@ -170,8 +171,8 @@ class Evaluation:
         missing and it is no longer alive. One that has sent its share and then left does not count
         as lost, since it may simply have finished its script.
 
-        Return None for a listener, and for a member that has shared the work with nobody. Return
-        False if this member has left the quorum itself.
+        Return None if this member is a listener, or is the only member with a share. Return False
+        if this member has left the quorum itself.
         """
         peers = self._peers
         if peers.share_count == 1 or peers.is_listener:
@@ -196,7 +197,8 @@ class Evaluation:
             listeners = range(peers.share_count, len(peers.members))
             peers.exchange("begun", b"", listeners, timeout_s=0.0)
         elif not self._await_beginning():
-            # This listener gets no shares, so `run` evaluates all of them itself.
+            # This member is a listener, and the others have not begun. So all shares are missing,
+            # and `run` evaluates them itself.
             return self._shares_on_all_ranks({})
         shares = self._evaluate_with_same_buffers(evaluate, empty, buffers)
         return self._shares_on_all_ranks(shares)
@@ -236,7 +238,7 @@ class Evaluation:
                 # to agree on that.
                 break
             # The source has died before all had its buffers. The next member takes its place.
-            # The exchanges then repeat, so they need new keys in the members' stores.
+            # The exchanges then repeat. New keys keep them apart from the earlier exchanges.
             peers.use_new_keys()
         return shares
 
@@ -246,7 +248,7 @@ class Evaluation:
             # A listener has no share to time, so it uses the timeout of a collective. The wait for
             # a member ends earlier if its sums arrive, or if it leaves the quorum.
             return self._presence.replica.config.collective_timeout_s
-        # The time spent on the buffers counts toward SHARE_TIMEOUT_S.
+        # The handover of the buffers has already used up `buffers_s` of SHARE_TIMEOUT_S.
         return max(SHARE_TIMEOUT_S - buffers_s, SHARE_TIMEOUT_FACTOR * own_share_s)
 
     def _sum(
@@ -276,8 +278,10 @@ class Evaluation:
         would wait for their sums, while they wait for it in their next step. To detect that, the
         others tell each listener when they begin an evaluation.
 
-        Only the leader steps aside, which ends the wait of its group's other ranks too. A listener
-        that became whole at the end of the last step cannot step aside, and waits SHARE_TIMEOUT_S.
+        Only rank 0 of a group steps aside, which ends the wait of the group's other ranks too.
+
+        Exception: a listener may have become a whole member at the end of the latest step. Only a
+        partial member can step aside, so such a listener just waits for up to SHARE_TIMEOUT_S.
         """
         presence = self._presence
         with presence.changed:
@@ -286,10 +290,11 @@ class Evaluation:
         if may_step_aside:
             timeout_s = min(timeout_s, LISTENER_TIMEOUT_S * 2**self.times_stepped_aside)
         deadline = time.monotonic() + timeout_s
+        # `exchange` returns an entry for each member whose message "begun" has arrived.
         have_begun = self._peers.exchange("begun", b"", range(self._peers.share_count), timeout_s)
-        # The others send "begun" and disconnect without waiting. If they did so before this
-        # listener came, `exchange` fails at once, and returns no value. So a return before the
-        # deadline also counts as a beginning.
+        # Suppose that the others have sent "begun" and disconnected before this listener got here.
+        # `exchange` then returns at once, without any entry. So the others also count as having
+        # begun if `exchange` has returned before the deadline.
         may_have_begun_earlier = time.monotonic() < deadline
         if have_begun or may_have_begun_earlier:
             return True
@@ -323,9 +328,10 @@ class Evaluation:
         return found
 
     def _shares_on_all_ranks(self, shares: dict[int, Share]) -> dict[int, Share]:
-        """Leave out the shares that another rank lacks, if the ranks hold parts of the model.
+        """Return those of `shares` that have arrived on every rank of this group.
 
-        `run` then evaluates the same missing shares on all ranks of this group.
+        `run` then evaluates the same missing shares on all ranks. Exception: ranks that hold copies
+        of the model evaluate independently of each other, so each keeps all of its `shares`.
         """
         missing = [number for number in range(self._peers.share_count) if number not in shares]
         if self._siblings_with_copies is None:

@@ -1,7 +1,8 @@
 """Shuts down the sockets on which an `es.restartable` function is blocked, so that it raises.
 
 A signal interrupts neither a collective nor a wait on a TCPStore. But both fail once their sockets
-are *cut*, which `sever` does with `shutdown()`. interrupt.py decides when to cut.
+are *cut*. To cut a socket, `sever` calls `shutdown()`, by default for the receiving side only. The
+socket is not closed, so its peer can still send. interrupt.py decides when to cut.
 """
 
 import logging
@@ -36,14 +37,14 @@ class Connections:
         self.world_size = 1
 
         self._open_before_call: set[OpenSocket] = set()
-        # These duplicated descriptors keep the cut connections open until the next call. A peer
-        # that is still in its function may send on such a connection. If the connection were
-        # closed, the peer's Gloo could lose track of that send, and never stop waiting for it to
-        # complete.
+        # Duplicates of the cut sockets. They keep the connections open until the next call, even if
+        # Gloo closes the originals. A peer that is still in its function may send on such a
+        # connection. If the connection were closed, the peer's Gloo could lose track of that send,
+        # and never stop waiting for it to complete.
         self._duplicates: list[socket.socket] = []
-        # The sockets that were cut, and the listeners that `cut_waits_for_peers` has woken. Each is
-        # treated only once. They are remembered by inode, which a duplicate shares with its
-        # original.
+        # The sockets that were cut, and the listeners that `cut_waits_for_peers` has woken. These
+        # sets keep a socket from being cut or woken twice. They hold inodes, so that a duplicate
+        # counts as the same socket as its original.
         self._cut_inodes: set[int] = set()
         self._woken_listener_inodes: set[int] = set()
         # These cut connections belong to stores that the script made before the call. The next
@@ -74,8 +75,8 @@ class Connections:
             if ends is not None and ends.remote is not None:
                 self._stores_to_reconnect[opened] = ends.remote
         to_this_calls_store = find_sockets(_leads_to({self.store_port}))
-        # Both directions are shut down. With the receiving side alone, a quick reply could still be
-        # read, and the store would seem to work.
+        # Here the sending side is shut down too. Otherwise a request could still reach the store, a
+        # quick reply could still be read, and the store would seem to work.
         self._cut([*to_scripts_stores, *to_this_calls_store], socket.SHUT_RDWR)
 
     def cut_waits_for_peers(self, gloo_sockets: Iterable[OpenSocket]) -> None:
@@ -88,8 +89,9 @@ class Connections:
                 and opened.inode not in self._woken_listener_inodes
             ):
                 self._woken_listener_inodes.add(opened.inode)
-                # There is no connection to sever yet. So connect to our own listener as each rank,
-                # and disconnect. Gloo then concludes that those peers have died.
+                # There is no connection to cut yet. So `knock` connects to our own listener once
+                # for each rank, poses as that rank, and disconnects. Gloo then concludes that those
+                # peers have died.
                 knock(ends.local, range(self.world_size))
 
     def cut_all_new(self) -> None:

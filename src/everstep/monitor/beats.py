@@ -10,13 +10,14 @@ back to a private page, so that its activity cannot hide a hang of its parent.
 A heartbeat, or the start or end of a section, is a write of one 64-bit word. That is atomic, and so
 needs no lock.
 
-A signal handler that raises must not leave a heartbeat, or a section's start or end, half recorded.
-CPython runs signal handlers only at calls and in loops. These three operations therefore make their
-call to the clock first, and then record the time by plain assignments, where no handler can run.
-
 The agent learns its timeouts from past *intervals*, such as the time between two heartbeats. A
-Track (track.py) writes their count and the longest recent one into the page. Now and then a
-heartbeat or a section reports an interval to its Track, which is one more call beside the clock's.
+Track (track.py) writes their count and the longest recent one into the page. The first few intervals
+are the *warm-up*, which the agent does not learn from.
+
+A signal handler that raises must not leave a heartbeat, or a section's start or end, half recorded.
+CPython runs signal handlers only at calls and in loops. These three operations therefore read the
+clock first, and then record the time by plain assignments, where no handler can run. Now and then
+they also report an interval to a Track, and a handler can run during that call.
 """
 
 import functools
@@ -90,7 +91,7 @@ class Beats:
         self._between_beats = Track(self.publisher(page.W_BEAT_COUNT))
         self._outside_sections = Track(self.publisher(page.W_OUTSIDE_COUNT))
         self._last_beat_at = 0
-        # This starts at -1, since the first heartbeat completes no interval.
+        # The number of intervals so far. It starts at -1, since the first heartbeat ends none.
         self._beat_intervals = -1
         # For speed, `heartbeat` reports an interval to `_between_beats` only if the interval is
         # longer than `_threshold_ns`, or ends after the time `_refresh_at` (in ns). The Track
@@ -253,8 +254,8 @@ class Beats:
     def publisher(self, count_word: int, flags_word: int | None = None) -> Publish:
         """Return a function that writes a Track's count and longest interval into the page.
 
-        They go into `count_word` and the word after it. A Track's first few intervals are its
-        warm-up. After those, the function also sets FLAG_WARM in `flags_word`, if that is given.
+        They go into the word with the index `count_word`, and the word after it. If `flags_word` is
+        given, the function also sets FLAG_WARM in that word once the Track's warm-up is over.
         """
 
         def publish(count: int, longest_ns: int, is_warm: bool) -> None:

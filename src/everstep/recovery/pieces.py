@@ -79,15 +79,16 @@ class LiveSnapshot(Snapshot):
     def of(cls, state: Mapping[str, object], roles: Roles) -> "LiveSnapshot":
         """Return a snapshot of `state`. Raises ConfigError for a value that cannot be sent.
 
-        The small tensors come first, and each weight is next to its optimizer state.
+        The small tensors come first. Among the large ones, each weight follows its optimizer state.
         """
         manifest, sources = lay_out(state)
         sizes = manifest.region_bytes
 
-        def position(region: int) -> tuple[bool, Role]:
-            return sizes[region] > SMALL_BYTES, roles.get(sources[region].data_ptr(), Role())
+        def sort_key(region: int) -> tuple[bool, Role]:
+            is_large = sizes[region] > SMALL_BYTES
+            return is_large, roles.get(sources[region].data_ptr(), Role())
 
-        order = sorted(range(len(sources)), key=position)
+        order = sorted(range(len(sources)), key=sort_key)
         new_number = {region: number for number, region in enumerate(order)}
         # The chunk size that gives CHUNKS_WANTED chunks, rounded up to the next power of two.
         chunk_bytes = 1 << (manifest.total_bytes // CHUNKS_WANTED).bit_length()
@@ -121,7 +122,7 @@ class LiveSnapshot(Snapshot):
         return digest_of([memory_of(part) for part in self._parts(index)])
 
     def _parts(self, index: int, max_bytes: int = CHUNK_BYTES_MAX) -> list[torch.Tensor]:
-        """Return the same as `Snapshot._parts`, but zeros for a tensor whose storage is freed."""
+        """Return the chunk's pieces, up to `max_bytes` in all. A freed piece reads as zeros."""
         parts = []
         for region, low, high in self.chunks.pieces(index):
             size = min(high - low, max_bytes)
@@ -145,7 +146,8 @@ class Repair(NamedTuple):
 class Pieces(Arrival):
     """Receives selected chunks of a state. Each is verified, and then overwrites our own tensors.
 
-    A fetch may be aborted at any time. The chunks that have arrived by then stay in place.
+    Each `Pieces` serves one *fetch*, such as the transfer during one step. A fetch may be aborted
+    at any time. The chunks that have arrived by then are kept.
 
     A region is received *in place* if it overwrites our own tensors. Otherwise it gets new memory,
     for example because it holds optimizer state that this member has not made yet.
@@ -219,7 +221,7 @@ class Pieces(Arrival):
         return self._has_memory_for(index) and super().may_have(index)
 
     def own_digest(self, index: int) -> bytes:
-        """Do as `Arrival.own_digest`. For freed storage return b"", which matches no digest."""
+        """Return the digest of our own bytes of the chunk, or b"" if their storage is freed."""
         return super().own_digest(index) if self._has_memory_for(index) else b""
 
     def chunk(self, index: int) -> list[memoryview]:
@@ -301,26 +303,28 @@ class Pieces(Arrival):
         )
 
     def bulk_in_order(self) -> list[int]:
-        """Return the `is_bulk` chunks, each piece of a weight right after its optimizer state.
+        """Return the bulk chunks in the order in which to fetch them: one bundle after the other.
 
-        Suppose that a weight arrives in one step, and its optimizer state only in the next. The
-        update in between uses the stale state, and makes the weight wrong again. So the state comes
-        first. With weight decay the state depends on the weight too, so both must arrive in the
-        same step. That is why they are neighbors in this order.
+        A *bundle* is a chunk of a weight, together with the chunks at the same offset in the
+        weight's optimizer state, such as its momentum.
+
+        Suppose that a weight arrives in one step, and its momentum only in the next. The update in
+        between uses the stale momentum, and makes the weight wrong again. So within a bundle, the
+        optimizer state comes first. With weight decay, a stale weight also makes the momentum
+        wrong. So a whole bundle should arrive in the same step, and its chunks are neighbors.
         """
-        # The sort is stable, and the donor has put the state before the weight (`LiveSnapshot.of`).
+        # The sort is stable. So a bundle keeps the donor's order, with the optimizer state first.
         return sorted(filter(self.is_bulk, range(self.chunk_count)), key=self._bundle_of)
 
     def fetched_that_count_as_done(self) -> set[int]:
-        """Return the fetched chunks that the next fetch skips: normally those of complete bundles.
+        """Return the fetched chunks that the next step's fetch may skip.
 
-        A *bundle* is a chunk of a weight, together with the chunks at the same offset in its
-        optimizer state. If only some of them have arrived, the next update may make them wrong
-        again (see `bulk_in_order`).
+        These are the chunks of complete bundles. If only a part of a bundle has arrived, the next
+        update may make that part wrong again.
 
-        A step may be too short for a whole bundle, and the transfer must still advance. So if no
-        fetched chunk is in a complete bundle, all fetched chunks count as done. Without weight
-        decay they stay valid, because the optimizer state has arrived first.
+        Exception: a step may be too short for even one bundle, and the transfer must still advance.
+        So if this fetch has completed no bundle, all its chunks count as done. Without weight decay
+        those chunks stay correct, because a bundle's optimizer state arrives before its weight.
         """
         done = self.fetched | self.equal
         incomplete = {self._bundle_of(index) for index in self.wanted() if index not in done}
@@ -371,7 +375,8 @@ class Pieces(Arrival):
         if not is_new and torch.equal(local, received):
             return
         self.changed.add(self._regions[region].untyped_storage().data_ptr())
-        # If no module or optimizer is known, any large tensor may be a weight.
+        # `_roles` is empty if no module or optimizer is known. Any large tensor may then be a
+        # weight.
         may_be_weight = not self._roles and len(self._regions[region]) > SMALL_BYTES
         if not is_new and (may_be_weight or self._role_of(region).is_weight):
             node = self._tensor_nodes[region][0]

@@ -91,13 +91,13 @@ class Optimizer(torch.optim.Optimizer):
         self._name = name
         # How many modules es.DistributedDataParallel had wrapped when `_check_averaged` last ran.
         self._modules_at_last_check = 0
-        # The schedulers that `step()` advances, and the `last_epoch` of each after the last commit.
+        # The schedulers that `step()` advances, and the `last_epoch` of each at the latest commit.
         self._schedulers = schedulers
         self._scheduler_counts_at_commit: list[int] = []
         # The number of steps in a row after which the script has also stepped these schedulers.
         self._double_steps_in_a_row = 0
-        # Normally "". If state from another group or a checkpoint does not fit this optimizer, this
-        # field describes the optimizer that the state comes from, in the words of `_kind`.
+        # State from another group or a checkpoint may not fit this optimizer. This field then
+        # describes the optimizer that has saved the state, as in "AdamW of 12 parameters".
         self._mismatched_job_kind = ""
         self._edited_settings = EditedSettings()
         self._tensor_settings = TensorSettings(optimizer.param_groups)
@@ -143,6 +143,7 @@ class Optimizer(torch.optim.Optimizer):
             self._engine.report_error(FloatingPointError("an averaged gradient is not finite"))
         self._check_averaged()
         self._check_schedulers()
+        # The script may have called `scheduler.step()` after an aborted step. This can undo that.
         self._script_schedulers.before_step()
         decision = self._engine.decide(turn=self._turn)
         if decision.committed:
@@ -156,7 +157,8 @@ class Optimizer(torch.optim.Optimizer):
     def _check_kind(self) -> None:
         """Raise ConfigError if the job's optimizer state did not fit this optimizer.
 
-        Only a full participant of this step raises. `Engine.script_differs` handles the others.
+        Exception: a group that takes no full part in this step raises nothing. A joiner that only
+        runs along, for example, leaves the quorum instead.
         """
         if self._mismatched_job_kind:
             self._engine.script_differs(
@@ -207,6 +209,7 @@ class Optimizer(torch.optim.Optimizer):
     def _check_schedulers(self) -> None:
         """Raise ConfigError if both the script and this optimizer step the schedulers."""
         counts = self._scheduler_counts()
+        # If the script has called `scheduler.step()` since the latest commit, each count is 1 more.
         counts_if_stepped = [count + 1 for count in self._scheduler_counts_at_commit]
         if counts and counts == counts_if_stepped:
             self._double_steps_in_a_row += 1
@@ -249,8 +252,10 @@ class Optimizer(torch.optim.Optimizer):
         state: dict[str, Any] = {
             "kind": self._kind,
             "schedulers": schedulers,
+            # Whether the script steps its schedulers after every step.
             "scheduler_pace": self._script_schedulers.pace_state(),
             "optimizer": state_of(self._optimizer),
+            # The settings that the job began with, to find those that the user has edited since.
             "began_with": self._edited_settings.state_dict(),
         }
         if unregistered := self._unregistered_parameters():
@@ -283,7 +288,8 @@ class Optimizer(torch.optim.Optimizer):
         self._script_schedulers.load_pace_state(
             job_state.get("scheduler_pace", {}), is_from_checkpoint=is_from_checkpoint
         )
-        # Compare the settings now, since loading overwrites the script's values.
+        # A warning below lists the settings in which the script differs from the loaded state. Find
+        # them now, since loading overwrites the script's values.
         differing = _differences(self.param_groups, optimizer_state.get("param_groups", []))
 
         # Loading replaces the dicts in `param_groups`, but the script may still hold the old dicts
@@ -292,7 +298,7 @@ class Optimizer(torch.optim.Optimizer):
         load_state_of(self._optimizer, optimizer_state)
         for group, loaded in zip(groups, self._optimizer.param_groups, strict=True):
             group.update(loaded)
-        # The list is changed in place, since an optimizer within this one may share it.
+        # Change the list in place: the optimizer may wrap another one that shares the list.
         self._optimizer.param_groups[:] = groups
         # The script may also hold a tensor that it gave as a setting, as in `lr=torch.tensor(0.1)`.
         # So copy the loaded value into that tensor, and put the tensor back into its dict.
@@ -361,7 +367,8 @@ class Optimizer(torch.optim.Optimizer):
         # Make `_check_averaged` check again, now with the new parameters.
         self._modules_at_last_check = 0
         self._watch_unaveraged()
-        # State that came from the job may fit only now, so it is loaded again before the next vote.
+        # A joiner may have received the state of an optimizer that had this parameter group
+        # already. That state fits only now, so it is loaded again before the next vote.
         self._engine.live_state.load_again(self._name)
 
     def state_dict(self) -> dict[str, Any]:

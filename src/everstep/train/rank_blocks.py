@@ -37,7 +37,7 @@ class RankBlocks:
         self._given_share = given_share
 
         # For the step at hand: this rank's slot, the number of slots, and the number of blocks that
-        # all slots take together.
+        # all slots take together. A step deals its blocks out to the slots in turn.
         self._slot = 0
         self._slots = 1
         self._step_blocks = 1
@@ -58,9 +58,10 @@ class RankBlocks:
 
     @property
     def share(self) -> Share:
-        """Which share of its group's samples this rank draws. Each share has a slot of its own.
+        """Which share of its group's samples this rank draws.
 
-        Usually each rank has its own share: rank 1 of 4 draws `Share(number=1, total=4)`.
+        Usually each rank has its own share: rank 1 of 4 draws `Share(number=1, total=4)`. Each
+        share of each group has a slot: 3 groups with 4 shares each have 12 slots.
         """
         if self._given_share is not None:
             return Share(*self._given_share)
@@ -84,9 +85,10 @@ class RankBlocks:
         slots = len(groups) * share.total
         have_slots_changed = (slot, slots) != (self._slot, self._slots)
         # Suppose that a GradScaler has skipped a step after the gradients were reduced. Then
-        # `step_decided` was not called, and the step's blocks are still in `used`. Normally they
-        # commit with the next step. But if the slots have changed, they must be drawn again: a rank
-        # that kept them would be ahead of a member that has just joined.
+        # `step_decided` was not called, and the step's blocks are still in `used`. Normally those
+        # blocks commit with the next step. The exception is a change of the slots, as when a group
+        # joins. The new member has no blocks from the skipped step, so this rank would be ahead of
+        # it. In that case the blocks are dropped, and are drawn again.
         if self._reduced_blocks and have_slots_changed:
             self.used.clear()
             self._reduced_blocks = 0
@@ -139,7 +141,7 @@ class RankBlocks:
         # blocks beyond `usual_blocks`.
         #
         # All ranks of a group must draw equally often, so extra blocks come in sets, with one block
-        # for each share. In groups of 4 shares, a set has 4 blocks.
+        # for each share. If a group has 4 shares, a set has 4 blocks.
         def batches_in_step(extra_sets: int) -> int:
             step_blocks = usual_blocks + extra_sets * self.share.total
             return max(1, blocks_for_slot(slot, slots, step_blocks))
@@ -182,7 +184,7 @@ class RankBlocks:
     def accept(self, epoch: int, *, is_epoch_over: bool) -> bool:
         """Return whether the batch that the loader has just delivered is still this rank's.
 
-        If it is, its block moves to `used`.
+        If it is, its block moves to `used`. If `is_epoch_over`, no batch is accepted.
         """
         if self._stale_batches:
             self._stale_batches -= 1
@@ -210,7 +212,8 @@ class RankBlocks:
         if not self.used:
             # Nothing was drawn for this step. That is usual if two optimizers step after one batch:
             # the first optimizer's step commits the batch, and the second's finds `used` empty. The
-            # second's gradients still come from that batch, so they count if the slot had a block.
+            # second's gradients still come from that batch. So the weight is 1, or 0 if the step
+            # has no block for this slot.
             return Contribution(weight=min(self.local_blocks, 1))
         if not self.local_blocks:
             # The step has no block for this slot. Its batch is a repeat of another's (`_draw`).
@@ -224,6 +227,7 @@ class RankBlocks:
             slots=self._slots,
             draws=len(self.used),
             batch_size=self._progress.batch_size,
+            # Only `sampler.steps()` counts the batches that it hands out. Otherwise the count is 0.
             weight=max(1, self._engine.step_so_far.batches_handed_out),
         )
 
@@ -250,7 +254,10 @@ class RankBlocks:
         self._drop_reassigned()
 
     def _drop_reassigned(self) -> None:
-        """Empty `used`, unless it begins with this rank's first block of the step at hand."""
+        """Empty `used` if its blocks are no longer the ones that this rank has to train on.
+
+        That shows in the first block of `used`, which must be this rank's first of the step.
+        """
         if self.used:
             self.update_slot()
             if self.used[0] != self._draw(0):

@@ -4,8 +4,9 @@ A request comes from the member itself, or from the operator, who may also stop 
 lighthouse.py passes it on. The member is then noted in JobState's `leaving`, and trains on until
 the members adopt a proposal without it (proposals.py).
 
-The job ends with its last member. So that member may wait for a *successor*, a group that takes
-over the state (handover.py). This file sets the length of that wait (rule G5 of docs/protocol.md).
+The job ends if all its members leave. So the last members may wait for a *successor*, a group that
+joins and takes over the training state (handover.py). This file sets the length of that wait (rule
+G5 of docs/protocol.md).
 """
 
 from everstep.core.lighthouse.failure_rounds import FailureRounds
@@ -15,11 +16,11 @@ from everstep.core.messages import Cause, Effect, Log
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import MemberId
 
-# When the last group is drained, it waits for another group to take over the state. The wait is its
-# `drain_grace_s` times this factor, because the other group has to start first.
+# When the operator drains the last group, that group waits for a successor. A successor has to
+# start first, so the wait is long: this factor times the `drain_grace_s` of the group's Manager.
 SUCCESSOR_WAIT_FACTOR = 3
-# A *reader* is a group that fetches a member's state before it says Hello (donors.py). While it
-# fetches, it repeats its AskDonor within this time.
+# A *reader* is a group that fetches a member's weights before it says Hello (donors.py). It sends
+# AskDonor to learn which member to fetch from, and repeats that within this time while it fetches.
 READER_TIMEOUT_S = 3.0
 
 
@@ -47,7 +48,9 @@ class Drains:
     def stop_group(self, group: str, now: float) -> list[Effect]:
         """Have the group leave because the whole job is to stop. It waits for no successor."""
         state = self._state
+        # `known_as` lists the group's incarnations that are in the quorum or in a proposal.
         if any(map(state.is_current, state.known_as(group))):
+            # From now on the proposer lets every member go, and admits no joiner.
             self._proposer.stop()
         out: list[Effect] = []
         for member in list(state.known_as(group)):
@@ -57,10 +60,11 @@ class Drains:
     def give_up_group(self, group: str, now: float) -> list[Effect]:
         """Take an absent group for dead, so that the job no longer waits for its state."""
         state = self._state
-        # If the group is in no quorum or proposal, there is no member to suspect.
         if not state.known_as(group):
+            # The group is in no quorum or proposal. It is enough to note that it holds no state.
             state.note_gone(group)
             return [state.persist(), Log("group given up", {"group": group})]
+        # The group is in the quorum or in a proposal. Act as if its process had exited.
         out: list[Effect] = []
         for member in list(state.known_as(group)):
             state.detector.forget(member)
@@ -96,7 +100,7 @@ class Drains:
     def _drain(self, member: MemberId, now: float, *, successor_wait_s: float) -> list[Effect]:
         """Have the member leave at a step boundary.
 
-        If it is the last one to leave, it waits `successor_wait_s` for a group to take over.
+        If all members are then leaving, they wait up to `successor_wait_s` for a successor.
         """
         state = self._state
         if not state.is_current(member):
@@ -107,9 +111,9 @@ class Drains:
             return self._cut_wait_short(now) if successor_wait_s == 0 else []
         state.leaving.add(member)
         assert state.current is not None
-        is_last = len(state.leaving) >= len(state.current.members)
+        are_all_leaving = len(state.leaving) >= len(state.current.members)
         self._proposer.handover.successor_deadline = (
-            now + successor_wait_s if is_last and successor_wait_s else None
+            now + successor_wait_s if are_all_leaving and successor_wait_s else None
         )
         event = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
         # The operator asks only once, so the request must get into the journal.
@@ -120,12 +124,14 @@ class Drains:
         return [event, state.persist()]
 
     def _cut_wait_short(self, now: float) -> list[Effect]:
-        """End a leaver's wait, because a repeated request asks it to leave without waiting.
+        """End the last members' wait, because a repeated request asks to leave without waiting.
 
-        For example, the operator stops the job, or the leaver asks because its node is preempted.
+        Suppose that the operator has drained the last member, which now waits for a successor. Then
+        the operator stops the job, or the member asks to leave because its node is preempted.
         """
         awaits_successor = self._proposer.handover.successor_deadline is not None
-        # A leaver may also wait for joiners. Only a stop of the job ends that wait.
+        # The last members may instead be waiting for a joiner that is connected, but not ready. A
+        # repeated request ends that other wait only if the whole job is stopped.
         if awaits_successor or self._proposer.is_stopped:
             self._proposer.handover.successor_deadline = None
             return self._proposer.propose(now)

@@ -90,7 +90,7 @@ class JobState:
         leaving    It was asked to leave at a step boundary, and still trains.
         departed   It has said Goodbye, but is still in the quorum or in a proposal.
         suspects   It seems to have failed. Until the Grant, it may still be cleared.
-        left_out   The last Grant has evicted it, and its agent may have to kill it.
+        left_out   The latest Grant has evicted it, and its agent may have to kill it.
 
     These are about who may hold the training state, and hold replica_ids:
 
@@ -141,7 +141,7 @@ class JobState:
         self.lighthouse = record.lighthouse
         self.epoch = record.epoch + 1
         self.seq = 0
-        # This is the highest quorum id ever issued.
+        # The highest quorum id ever issued. Exception: `adopt_branch` sets it to an unused id.
         self.newest = record.newest
         # The highest quorum id that the lighthouse has read, in the journal or in a Hello. A Hello
         # with a higher id may show that the record is outdated (old_record.py).
@@ -153,7 +153,7 @@ class JobState:
         self.proposals: dict[QuorumId, Quorum] = {q.id: q for q in record.proposals}
         # The most recent proposal. It becomes None when the current quorum changes.
         self.latest_proposal = next(reversed(self.proposals.values())) if self.proposals else None
-        # The current quorum is the first of its history.
+        # Whether the current quorum is the first of its history.
         self.is_founding = record.is_founding
         self.ended = record.ended  # every member has left on purpose
         # The operator has given up the members' state, and no new history has begun yet.
@@ -167,7 +167,8 @@ class JobState:
             self._skip_ids_that_may_be_used(record)
         self._last_incarnation = self.incarnation_limit  # any up to the limit may be in use
         if self.ended:
-            # An ended job's training state is obsolete. Earlier releases do not record that mark.
+            # An ended job's training state is obsolete. A record that an earlier release has
+            # written does not say so, and therefore the state is marked here.
             self.mark_obsolete(self.issued)
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
@@ -182,9 +183,9 @@ class JobState:
         self.leaving = OrderedSet(m for m in record.leaving if self.is_current(m))
         # The value says whether the member held the training state when it said Goodbye.
         self.departed: dict[MemberId, bool] = {}
-        # fencing.py may have agents kill these members, and then empties this dict.
+        # Evicted by the latest Grant. fencing.py decides whom to kill, and then empties this dict.
         self.left_out: dict[MemberId, Cause] = {}
-        # A phrase for logs about the last Grant: "others went on after 40 ms, 0 steps lost".
+        # A phrase for logs about the latest Grant: "others went on after 40 ms, 0 steps lost".
         self.how_others_went_on = ""
         self.failures = 0
         # The cache of `known_members`. Its key is the ids of the current quorum and the proposals.
@@ -197,7 +198,8 @@ class JobState:
 
         The record may be an old copy that somebody has restored, and nobody knows how many ids were
         issued after it. The clock gives a safe bound: `ids_above` is the number of seconds since a
-        fixed date, which grows faster than the epochs do.
+        fixed date, which grows faster than the epochs do. The bound for incarnations allows for
+        INCARNATIONS_RESERVED of them in each second.
         """
         ids_above = self.config.ids_above
         self.epoch = max(self.epoch, ids_above + 1)
@@ -374,13 +376,14 @@ class JobState:
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # Go on from the branch's ids, in a new epoch. `begin_epoch` adds the gap from `self.newest`
-        # to that epoch.
+        # Go on from the branch's ids, in a new epoch. `begin_epoch` records the ids between
+        # `self.newest` and the new epoch as a gap, so `self.newest` must be the branch's for now.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
-        # With the gap noted, move `newest` above all ids of earlier epochs, on whichever branch.
-        # Seq 0 is never issued, so `newest` is still below the next id.
+        # A process of another branch may still say Hello, with an id that lies in the gap. That id
+        # must not make the record look outdated (old_record.py). So raise both fields above all ids
+        # of earlier epochs. The next id to be issued has seq 1, and is higher still.
         self.newest = QuorumId(self.epoch, 0)
         self.highest_id_seen = self.newest
         self.ended = False
@@ -390,7 +393,7 @@ class JobState:
         self.stuck.clear()
         hellos = [stranger.hello for stranger in self.strangers.values()]
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
-        # Stop waiting for each missed group whose branch is unknown, or is part of the adopted one.
+        # A group stays in `missed` only if its state is known to lie outside the adopted branch.
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
             missed_branch = stranger.branch if stranger is not None else missed.branch
