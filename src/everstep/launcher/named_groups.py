@@ -4,8 +4,13 @@ This serves `--replica-groups N` and `--replica-group-id`. automatic_groups.py s
 `--replica-groups auto`. Options that contradict each other raise a ConfigError.
 
 A node's *number* is its index among the job's nodes, from `--node-rank` or from the scheduler. Not
-every node has one. A *spare* is a node beyond those that the groups need. With replica groups,
-`--nnodes` is the number of nodes in one group, not in the job.
+every node has one. A *spare* is a node beyond those that the groups need.
+
+With replica groups, the options count these things:
+
+    --nnodes               the nodes of one group
+    --replica-groups       the groups on this node
+    --num-replica-groups   the groups of the whole job
 """
 
 import dataclasses
@@ -31,35 +36,36 @@ def group_ids(
     1. No other node can ever join. The groups are numbered from 0.
     2. Slurm has started exactly `--nnodes` nodes, and further groups are expected from other Slurm
        jobs. This node's groups are named after its Slurm job.
-    3. Slurm has started at most `--nnodes` nodes, and no further groups are expected. An example is
-       a batch script that runs all groups on its one node. The groups are numbered from 0.
+    3. Slurm has started at most `--nnodes` nodes, and this node runs all groups of the job. The
+       groups are numbered from 0.
     4. This node has a number. The groups' numbers follow from it.
     5. Each group has one node. The groups are named after the host.
 
     Cases 2 to 4 need a fixed `--nnodes`, not a range. If no case applies, this raises ConfigError.
     """
-    count = _groups_on_node(options)
-    if count == 0:
+    groups_on_node = _groups_on_node(options)
+    if groups_on_node == 0:
         return ()
     nodes_min, nodes_max = options.nnodes
     name = options.replica_group_id
     first_group = 0
-    # If no other node can ever join (`is_alone`), unnamed groups are simply numbered from 0.
+    # Case 1 (`is_alone`) skips this block, and `first_group` stays 0.
     if not name and not meeting.is_alone:
-        if _is_group_a_slurm_job(options, node, count):
-            # The id is missing only if SLURM_JOB_ID is unset while Slurm's other variables are set.
+        if _is_group_a_slurm_job(options, node, groups_on_node):
+            # Case 2. If SLURM_JOB_ID is unset, the host's name serves instead.
             name = f"job-{node.slurm_job_id}" if node.slurm_job_id else hostname
-        elif _runs_all_groups_under_slurm(options, node, count):
+        elif _runs_all_groups_under_slurm(options, node, groups_on_node):
             # Case 3: `first_group` stays 0.
             pass
         elif node.number is not None and nodes_min == nodes_max:
-            # Suppose that each group spans 2 nodes, and that each node takes part in 4 groups. Then
-            # nodes 0 and 1 together run the groups 0 to 3, nodes 2 and 3 the groups 4 to 7, etc.
-            first_group = node.number // nodes_max * count
+            # Case 4. Suppose that each group spans 2 nodes, and each node takes part in 4 groups.
+            # Then nodes 0 and 1 together run the groups 0 to 3, and nodes 2 and 3 run 4 to 7.
+            first_group = node.number // nodes_max * groups_on_node
             # Leftover nodes wrap around to group 0, and become spares of the existing groups.
             if options.num_replica_groups:
                 first_group %= options.num_replica_groups
         elif nodes_max == 1:
+            # Case 5.
             name = hostname
         else:
             raise ConfigError(
@@ -68,25 +74,28 @@ def group_ids(
                 "REPLICA_GROUP_ID), the same on each of them"
             )
     if not name:
-        return tuple(str(first_group + index) for index in range(count))
-    chars_max = REPLICA_ID_CHARS_MAX - len(f"-{count}")
+        return tuple(str(first_group + index) for index in range(groups_on_node))
+    chars_max = REPLICA_ID_CHARS_MAX - len(f"-{groups_on_node}")
     check_name("--replica-group-id (REPLICA_GROUP_ID)", name, chars_max)
-    if count == 1:
+    if groups_on_node == 1:
         return (name,)
-    return tuple(f"{name}-{index}" for index in range(count))
+    return tuple(f"{name}-{index}" for index in range(groups_on_node))
 
 
-def _is_group_a_slurm_job(options: ParsedOptions, node: NodePlacement, count: int) -> bool:
+def _is_group_a_slurm_job(options: ParsedOptions, node: NodePlacement, groups_on_node: int) -> bool:
     """Return whether Slurm has started exactly `--nnodes` nodes, and more groups will come.
 
     Suppose that each group of 2 nodes is a Slurm job of its own. Then every group has the nodes 0
     and 1, and only the Slurm job's id tells the groups apart.
     """
     nodes_min, nodes_max = options.nnodes
-    return nodes_min == nodes_max == node.nodes_started and _expects_other_groups(options, count)
+    has_nodes_of_one_group = nodes_min == nodes_max == node.nodes_started
+    return has_nodes_of_one_group and _expects_other_groups(options, groups_on_node)
 
 
-def _runs_all_groups_under_slurm(options: ParsedOptions, node: NodePlacement, count: int) -> bool:
+def _runs_all_groups_under_slurm(
+    options: ParsedOptions, node: NodePlacement, groups_on_node: int
+) -> bool:
     """Return whether this node runs every group, and Slurm has started at most `--nnodes` nodes.
 
     An example is a batch script that calls `everstep run --replica-groups 2` without `srun`. Its
@@ -94,20 +103,21 @@ def _runs_all_groups_under_slurm(options: ParsedOptions, node: NodePlacement, co
     """
     nodes_min, nodes_max = options.nnodes
     is_size_fixed = nodes_min == nodes_max
-    groups_in_job = options.num_replica_groups or count
+    # Without `--num-replica-groups`, this node's groups are taken to be all that the job has.
+    # The exception is a single group on exactly `--nnodes` nodes, which case 2 has already taken.
+    groups_in_job = options.num_replica_groups or groups_on_node
     # `nodes_started` is 0 if the number of nodes is unknown.
-    return is_size_fixed and 0 < node.nodes_started <= nodes_max and count >= groups_in_job
+    return is_size_fixed and 0 < node.nodes_started <= nodes_max and groups_on_node >= groups_in_job
 
 
-def _expects_other_groups(options: ParsedOptions, count: int) -> bool:
-    """Return whether the job has more groups than the `count` of this node.
-
-    Without `--num-replica-groups`, the job is assumed to have more if this node runs only one.
-    """
-    total = options.num_replica_groups
-    if total:
-        return total > count
-    return count == 1
+def _expects_other_groups(options: ParsedOptions, groups_on_node: int) -> bool:
+    """Return whether the job has other groups besides those of this node."""
+    groups_in_job = options.num_replica_groups
+    if groups_in_job:
+        return groups_in_job > groups_on_node
+    # Without `--num-replica-groups` this is a guess. A single group on this node is taken to be
+    # one of several in the job. Two or more groups on this node are taken to be the whole job.
+    return groups_on_node == 1
 
 
 def _groups_on_node(options: ParsedOptions) -> int:
@@ -208,7 +218,8 @@ def placement_in_group(
         if may_change_group(options, node, groups) and ranks != RankPolicy.INFRASTRUCTURE.value:
             return dataclasses.replace(in_group, number=None)
         return dataclasses.replace(in_group, number=node.number % nodes_max)
-    # Without groups, the number stays as it is. If it is to be the node's rank, check its range.
+    # The node has no groups or no number, so its placement stays as it is. But a `--node-rank` that
+    # will serve as the node's rank must be in range.
     is_number_the_rank = options.is_given("node_rank") and ranks in ("", "infrastructure")
     if is_number_the_rank and options.node_rank >= nodes_max:
         raise ConfigError(

@@ -2,8 +2,14 @@
 
 A *donor* is a member that sends the state, and a fetch has one thread for each (http_fetch.py). A
 thread asks the pool for work, and reports what came of it. chunk_plan.py decides which donor is
-asked for which chunks. Where donors differ, the bytes of the *primary* donor count. The chunks are
-written into an `Arrival` (arrival.py), which holds the joining group's memory for the state.
+asked for which chunks. The chunks are written into an `Arrival` (arrival.py), which holds the
+joiner's memory for the state.
+
+Where donors differ, the bytes of the *primary* donor count. So a chunk from any other donor needs a
+*check*: its digest (checksum) must equal the primary's digest of that chunk.
+
+The joiner's own state may already contain some chunks. Such a *held* chunk is copied from there
+into the arrival, and checked in the same way. It is fetched only if the check fails.
 
 The fetch's only lock is here. The threads receive the bytes without it, since each writes only the
 chunks that it has claimed.
@@ -65,7 +71,7 @@ class DonorPool:
         self._changed = threading.Condition(threading.RLock())
         self.donors = [Donor(number, url) for number, url in enumerate(dict.fromkeys(urls))]
         # These two are set when the first manifest (a donor's description of its state) arrives.
-        # Each later manifest must have its tensors in the same places.
+        # Each later manifest must lay out the tensors as the first one does.
         self._plan: ChunkPlan | None = None
         self._first_manifest: Manifest | None = None
         # For each donor that was dropped, the error that caused it.
@@ -130,8 +136,9 @@ class DonorPool:
             self._changed.wait_for(lambda: self.is_over, seconds)
 
     def pause_for_retry(self, donor: Donor, seconds: float) -> None:
-        """Count a retry in the report, unless the donor was cut off on purpose. Then pause."""
+        """Count a retry in the fetch's report. Then wait this long, or until the fetch is over."""
         with self._changed:
+            # No retry follows if the fetch is over, or the donor has been dropped.
             if not (self.is_over or donor.is_lost):
                 self._arrival.report.retries += 1
             self._changed.wait_for(lambda: self.is_over, seconds)
@@ -163,11 +170,14 @@ class DonorPool:
             log.warning("recovery: %s is no longer used as a donor: %s", donor.url, str(error))
 
     def note_stopped(self, donor: Donor) -> None:
-        """Note that the donor's thread has stopped. If it was the primary, appoint another.
+        """Note that the donor's thread has stopped. If the donor was the primary, appoint another.
 
-        `drop` must not appoint the new primary, because the old primary's thread still runs then.
-        That thread may be in `digest_here`, copying the joiner's own bytes into a chunk. With a new
-        primary, another thread could fetch the same chunk, and the copy would overwrite it.
+        Appointing the new primary earlier, in `drop`, would allow this race:
+
+        1. The old primary's thread begins to copy a held chunk into the arrival (`digest_here`).
+        2. The old primary is dropped, and a new one is appointed.
+        3. The chunk fails the new primary's check, and is fetched.
+        4. The copy of step 1 is still running, and overwrites the fetched bytes.
         """
         with self._changed:
             donor.has_stopped = True
@@ -176,7 +186,7 @@ class DonorPool:
             successors = [
                 other for other in self.donors if other.manifest is not None and not other.is_lost
             ]
-            # If no other donor has sent its manifest yet, the next to do so is the primary.
+            # Without a successor, `add_manifest` appoints the next donor that sends its manifest.
             if self._plan is not None and self._plan.primary == donor.number and successors:
                 self._make_primary(successors[0])
 
@@ -192,17 +202,18 @@ class DonorPool:
                 self._arrival.begin(manifest)
                 self._first_manifest = manifest
                 wanted = self._arrival.wanted()
-                # The joiner seems to have these chunks already, judging by their first bytes.
+                # `may_have` judges by a chunk's first bytes whether the joiner holds the chunk.
                 held = [chunk for chunk in wanted if self._arrival.may_have(chunk)]
                 self._plan = ChunkPlan(wanted, len(self.donors), held)
                 self._make_primary(donor)
             elif not manifest.is_laid_out_as(self._first_manifest):
                 raise RecoveryFailed(f"{donor.url} offers a state with a different layout")
             elif self.donors[self._plan.primary].has_stopped:
+                # The primary has stopped, and `note_stopped` has found no successor.
                 self._make_primary(donor)
 
     def _make_primary(self, donor: Donor) -> None:
-        """Make the donor the primary. Fetched chunks are kept if they match its digests."""
+        """Make the donor the primary. The chunks fetched so far are kept if they pass its check."""
         assert self._plan is not None
         assert donor.manifest is not None
         self._plan.appoint(donor.number)
@@ -255,16 +266,16 @@ class DonorPool:
                 )
 
     def digest_here(self, chunk: int) -> bytes:
-        """Return the digest of the chunk as the joiner has it. This takes no lock."""
+        """Return the joiner's digest of the chunk, for a check. This takes no lock."""
         assert self._plan is not None
+        # The plan knows the digest of each chunk that has been fetched, or has passed a check.
         if known_digest := self._plan.digests.get(chunk):
             return known_digest
-        # The chunk was not fetched, because the joiner seems to hold it already. `own_digest`
-        # copies the joiner's own bytes into the arrival, and hashes them.
+        # This is a held chunk. `own_digest` copies it into the arrival, and hashes it.
         return self._arrival.own_digest(chunk)
 
     def note_checked(self, donor: Donor, chunk: int, digest: bytes, primary_digest: bytes) -> None:
-        """Note how the joiner's digest of the chunk compares with the primary's."""
+        """Check the chunk: compare the joiner's `digest` with the primary's."""
         assert self._plan is not None
         with self._changed:
             donor.failures = 0
@@ -274,7 +285,10 @@ class DonorPool:
             self._note_progress(chunk, is_done)
 
     def _note_progress(self, chunk: int, is_done: bool) -> None:
-        """Pass the plan's verdict on a chunk to the arrival. The caller holds the lock."""
+        """Tell the arrival if the chunk is done, which means that it has the primary's bytes.
+
+        The caller holds the lock.
+        """
         if is_done:
             self._arrival.verified(chunk)
         # Wake the other threads only at the end, since doing so for each chunk would slow the

@@ -1,11 +1,14 @@
 """Decides whether a process that connects with training state in memory keeps that state.
 
+In the comments, "state" means training state. The variable `state` is the lighthouse's JobState.
+The *record* is what the lighthouse's journal keeps of the job.
+
 Suppose that the lighthouse restarts with an old copy of its journal, or with none. The groups have
 trained on, and now say Hello with a quorum that it does not know. Evicting them would destroy the
-job's newest state. So a living group that knows more overrules the journal's record
-(old_record.py). This is rule G10 of docs/protocol.md.
+job's newest state. So a living group that knows more overrules the record (old_record.py). This is
+rule G10 of docs/protocol.md.
 
-A process outside the quorum must drop its state only in these cases:
+A process outside the quorum drops its state only in these cases:
 
 - A connected member has the same state, or a later step of it.
 - The state is *obsolete*: the job has finished with it, the operator has given it up, or the job
@@ -21,12 +24,10 @@ depends on the *served* state, which is the state of the lighthouse's current qu
   that quorum the current one in its record (strangers_quorum.py).
 
 States are compared by their *branch*, the sequence of quorums that led to them (core/branches.py).
-`a.continues(b)` means that a is b, or b with later quorums added. JobState has two branches. If the
-current quorum is 5 and quorum 6 is proposed, `state.served` ends at 5, and `state.issued` at 6.
+`a.continues(b)` is true if branch a equals branch b, or is b plus later quorums. `state.served` is
+the branch that ends with the current quorum. `state.issued` also includes the proposed quorums.
 
 A group is *missed* if the job waits for it, because it may hold state (JobState's `missed`).
-
-In the comments, "state" means training state. The variable `state` is the lighthouse's JobState.
 """
 
 import msgspec
@@ -54,14 +55,15 @@ class _UnseenState(msgspec.Struct):
     cannot mark it as obsolete. It recognises the state by the group's name instead.
     """
 
-    # The groups that were missed when the operator gave the state up, or None if nobody knew which
-    # groups exist.
+    # The groups that were missed when the operator gave the state up. None stands for all groups,
+    # and is used if the lighthouse did not know which groups might hold state.
     missed: frozenset[str] | None
     # These groups have connected without state, so they no longer hold the state that was given up.
     # If they bring state later, it is new, and is judged as usual.
     started_anew: set[str]
 
     def has(self, group: str) -> bool:
+        """Return whether the state that this group brings counts as given up."""
         was_missed = self.missed is None or group in self.missed
         return was_missed and group not in self.started_anew
 
@@ -88,17 +90,18 @@ class Strangers:
         state = self._state
         branch = _branch_of(hello)
         if branch is None:
-            # The process has no state, and is never refused here. But it may know of quorums that
-            # the record lacks.
+            # The process has no training state, and is never refused here.
             if self._given_up_unseen is not None:
                 self._given_up_unseen.started_anew.add(hello.report.member.replica_id)
+            # The process may still have heard of a quorum that the record lacks. The record may
+            # then be outdated, and the members of that quorum may hold training state.
             out = self._drop_record_if_outdated(hello, branch=None, now=now)
             out += old_record.miss_peers_of(state, hello, now)
             # This must come last. It records the Hello's quorum id as seen, and the two calls above
             # act only on an id that was not seen before.
             old_record.advance_ids_past(state, hello)
             return None, out
-        # `gone` has the groups that certainly hold no state, and this one does hold some.
+        # This group holds training state. Remove it from `gone`, the groups known to hold none.
         state.gone.discard(hello.report.member.replica_id)
         verdict = self._judge_state(hello, branch, now)
         old_record.advance_ids_past(state, hello)
@@ -148,10 +151,13 @@ class Strangers:
         state = self._state
         member = hello.report.member
         served = state.served
+        # A member's own quorum (`branch.newest`) is always one that this history has issued.
         if served is None or not state.issued.continues(branch):
             return False
         if branch.newest in state.proposals:
+            # The process has entered a quorum that the lighthouse still lists as a proposal.
             return state.proposals[branch.newest].is_member(member)
+        # A member reports the current quorum, or an earlier one if it has not yet switched.
         return served.continues(branch) and state.is_current(member)
 
     def _is_held_by_member(self, branch: Branch) -> bool:
@@ -160,13 +166,15 @@ class Strangers:
         return served is not None and served.continues(branch) and self._state.has_holder()
 
     def _is_obsolete(self, hello: Hello, branch: Branch) -> bool:
-        """Return whether the job has finished with this state, or it was given up or saved."""
+        """Return whether the process's training state is obsolete, as defined at the file's top."""
         state = self._state
         if any(obsolete.continues(branch) for obsolete in state.obsolete_branches):
             return True
-        # `hello.lighthouse` is the id of the record under which the process was last welcomed.
+        # The process's quorum is *known* if it was issued under this lighthouse's record.
         is_quorum_known = state.has_issued(hello.lighthouse, branch.newest)
         if is_quorum_known:
+            # `is_state_given_up` is true from the operator's order `everstep new-history` until the
+            # new history begins.
             return state.is_state_given_up or self._is_in_checkpoint(hello, branch)
         return self._is_unknown_state_given_up(hello.report.member.replica_id)
 
@@ -176,9 +184,9 @@ class Strangers:
         Such a state may be newer than all that the record knows, so only the operator can make it
         obsolete.
         """
-        # The operator gives state up with `everstep new-history`. Until the new history begins,
-        # that order covers every group, provided that this very lighthouse process received it. An
-        # order that was read from the journal may be old, and the group's state may be newer.
+        # Until the new history begins, the operator's order covers every group. The exception is an
+        # order that this lighthouse has only read from the journal. Such an order may be older than
+        # the group's training state.
         if self._state.is_state_given_up and self._was_told_to_give_up:
             return True
         # Once the new history has begun, the order covers only the groups that were absent when the
@@ -195,11 +203,12 @@ class Strangers:
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
         elif branch.history == state.history:
-            # The process belongs to the current history. That history began at the checkpoint, so
-            # the checkpoint has none of the steps that the process has made in it.
+            # The process belongs to the current history. It has made its steps after the checkpoint
+            # from which this history began.
             return False
         else:
-            # The process belongs to another history. Take the step at which the current one began.
+            # The process belongs to another history. Compare its step with the checkpoint from
+            # which the current history began.
             start_step = state.start_step
         # Suppose that the checkpoint is of step 100, and the process reports step 100 too. If the
         # process still trains, it may have reached step 101 by now. So an equal step counts only if
@@ -240,17 +249,22 @@ class Strangers:
             state.history = ""
         # The stranger names its peers, so the lighthouse now knows which groups may hold state.
         state.are_holders_unknown = False
+        # A stranger sends its whole quorum once it has been refused. Before that, it sends only the
+        # first few members, in `hello.peers`.
         peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
+        # `note_missed` returns whether it has added an entry. It leaves an existing entry as it is.
         are_new = [state.note_missed(group, now, branch) for group in (name, *peers)]
-        # Overwrite this group's own entry, since its branch may have changed. `note_missed` only
-        # adds entries, and returns whether it has added one.
+        # Overwrite the stranger's own entry, since its branch may have changed.
         state.missed[name] = Missed(now, branch)
         return [state.persist(), *out] if any(are_new) else out
 
     # ---- state that is no longer waited for
 
     def stop_awaiting_outdated_state(self) -> None:
-        """Stop waiting for state that the job has moved past. This runs once for each quorum."""
+        """Stop waiting for the missed groups whose training state the job has moved past.
+
+        This is called often, but acts only when the current quorum has changed.
+        """
         state = self._state
         quorum_id = state.current.id if state.current is not None else None
         if quorum_id == self._last_checked_quorum:
@@ -259,13 +273,14 @@ class Strangers:
         if state.ended:
             # The operator's order to give up unseen state expires with the job.
             self._given_up_unseen = None
-        # A missed group's state is outdated if one of the `past` branches continues it. The served
-        # branch counts only while a connected member holds the served state.
-        past = list(state.obsolete_branches)
+        # A missed group's training state is no longer needed if its branch is part of one of these:
+        # - An obsolete branch.
+        # - The served branch, provided that a connected member holds the served state.
+        covering = list(state.obsolete_branches)
         if state.served is not None and state.missed and state.has_holder():
-            past.append(state.served)
+            covering.append(state.served)
         for name, missed in list(state.missed.items()):
-            if missed.branch is not None and any(b.continues(missed.branch) for b in past):
+            if missed.branch is not None and any(b.continues(missed.branch) for b in covering):
                 state.stop_missing(name)
 
     def give_all_up(self) -> None:
@@ -279,6 +294,8 @@ class Strangers:
             )
         branches = [state.issued, *(missed.branch for missed in state.missed.values())]
         branches += [stranger.branch for stranger in state.strangers.values()]
+        # A group may have trained on since the lighthouse learned its branch. So mark each branch's
+        # whole history, which includes any later quorums.
         for branch in dict.fromkeys(filter(None, branches)):
             state.mark_obsolete(branch.whole_history())
         state.strangers.clear()
