@@ -44,9 +44,9 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
     if meeting.is_alone or meeting.failover is not Failover.OFF:
         return
     remedy = "give --failover on three or more nodes"
-    # The groups are either named on the command line, and listed in `settings.replica_groups`, or
-    # automatic. A job of automatic groups gets failover by default if it has three nodes or more.
+    # `settings.replica_groups` lists only the groups that are named on the command line.
     are_groups_automatic = not settings.replica_groups
+    # With automatic groups, failover is the default from three nodes on, and needs no option.
     if are_groups_automatic and settings.node.max_nodes == 2:
         remedy = "use three or more nodes"
     host, _ = host_and_port(meeting.endpoints[0])
@@ -66,8 +66,8 @@ class CouncilNews:
         self._target = target
         # The job's entry in link/known_nodes.py. It is written again whenever the voters change.
         self._known = known
-        # A job may begin without replica groups, and get failover only when it restarts as groups.
-        # Until then launcher/failover.py keeps this True: nothing is logged, and no voter stored.
+        # Normally False. While it is True, nothing is logged and no voter is stored.
+        # launcher/failover.py sets it for as long as the job has no failover yet.
         self.is_quiet = False
         self._leader: Peer | None = None
         self._voters: tuple[Peer, ...] = ()
@@ -95,8 +95,8 @@ class CouncilNews:
     def forget_job(self, *, finished_with: str) -> None:
         """Drop the stored voters, since the job has ended. Call this after the `watching` block.
 
-        If the training is complete, pass the council's id as `finished_with`. The id is stored, so
-        that the next agent on this machine stays out of the finished council. Otherwise pass "".
+        `finished_with` is the council's id if the training is complete, and "" otherwise. The id is
+        stored, so that the next agent on this machine stays out of the finished council.
         """
         self._store(msgspec.structs.replace(self._known, voters=(), finished_with=finished_with))
 

@@ -1,8 +1,11 @@
 """Transfers a state a few chunks at a time, over several steps, while donor and joiner both train.
 
 `LiveSnapshot` is the side of the *donor*, the member that sends the state. `Pieces` is the side of
-the *joiner*, the group that enters the running job. A chunk may span the memory of several tensors
-(the regions of manifest.py), and a *piece* is its part in one of them.
+the *joiner*, the group that enters the running job.
+
+A *region* is the bytes of one tensor, or of several that share memory. The regions are laid end to
+end and cut into *chunks*, so a chunk may span several regions. A *piece* is the part of a chunk
+that lies in one region. The donor first sends a *manifest*, which describes the regions.
 
 Two chunks may come from different steps, and a chunk may even be read in the middle of an update.
 The joiner detects that later, by comparing digests while the donor waits at a step's vote
@@ -45,8 +48,8 @@ SMALL_BYTES = 8 << 10
 # A donor sends this as the digest of a chunk whose storage is freed. In practice, no real chunk
 # has this digest.
 _NO_DIGEST = bytes(DIGEST_BYTES)
-# This is `Role.parameter` of every tensor other than an optimizer's parameters and their state.
-# Being infinite, it sorts such tensors last.
+# The value of `Role.parameter` for a tensor that belongs to no optimizer. It is infinite, so that
+# such tensors sort last.
 NO_PARAMETER = math.inf
 
 
@@ -256,7 +259,8 @@ class Pieces(Arrival):
 
     def verified(self, index: int) -> None:
         """Accept a chunk: either it has arrived intact, or our own bytes match the donor's."""
-        # This calls `filled`, which adds a chunk that has arrived to `fetched` or to `_dropped`.
+        # The base class calls `filled`. If the chunk has arrived, it is then in `fetched` or in
+        # `_dropped`. Any other chunk was verified from our own bytes.
         super().verified(index)
         if index not in self.fetched and index not in self._dropped:
             self.equal.add(index)
@@ -308,10 +312,13 @@ class Pieces(Arrival):
         A *bundle* is a chunk of a weight, together with the chunks at the same offset in the
         weight's optimizer state, such as its momentum.
 
-        Suppose that a weight arrives in one step, and its momentum only in the next. The update in
-        between uses the stale momentum, and makes the weight wrong again. So within a bundle, the
-        optimizer state comes first. With weight decay, a stale weight also makes the momentum
-        wrong. So a whole bundle should arrive in the same step, and its chunks are neighbors.
+        The joiner's optimizer steps between two fetches, and can spoil a half-fetched bundle:
+
+        - If only the weight has arrived, the stale momentum makes the weight wrong again.
+        - If only the momentum has arrived, the stale weight can make the momentum wrong again. But
+          that happens only with weight decay.
+
+        So a bundle's chunks are fetched in a row, with the optimizer state first.
         """
         # The sort is stable. So a bundle keeps the donor's order, with the optimizer state first.
         return sorted(filter(self.is_bulk, range(self.chunk_count)), key=self._bundle_of)
@@ -326,10 +333,12 @@ class Pieces(Arrival):
         So if this fetch has completed no bundle, all its chunks count as done. Without weight decay
         those chunks stay correct, because a bundle's optimizer state arrives before its weight.
         """
-        done = self.fetched | self.equal
-        incomplete = {self._bundle_of(index) for index in self.wanted() if index not in done}
-        whole = {index for index in self.fetched if self._bundle_of(index) not in incomplete}
-        return whole or self.fetched
+        present = self.fetched | self.equal
+        incomplete = {self._bundle_of(index) for index in self.wanted() if index not in present}
+        chunks_of_complete_bundles = {
+            index for index in self.fetched if self._bundle_of(index) not in incomplete
+        }
+        return chunks_of_complete_bundles or self.fetched
 
     def _bundle_of(self, index: int) -> tuple[float, int]:
         """Return the key of the chunk's bundle: a parameter, and an offset in it."""
@@ -375,8 +384,8 @@ class Pieces(Arrival):
         if not is_new and torch.equal(local, received):
             return
         self.changed.add(self._regions[region].untyped_storage().data_ptr())
-        # `_roles` is empty if no module or optimizer is known. Any large tensor may then be a
-        # weight.
+        # `_roles` is empty if Everstep knows none of the script's modules and optimizers. Any large
+        # tensor may then be a weight.
         may_be_weight = not self._roles and len(self._regions[region]) > SMALL_BYTES
         if not is_new and (may_be_weight or self._role_of(region).is_weight):
             node = self._tensor_nodes[region][0]

@@ -87,8 +87,8 @@ class Founding:
         if state.current is not None or has_unfinished_history:
             self._deadline = None
             return []
-        # If the journal could not be read, any group may hold state. That is ruled out once every
-        # group of the job has connected without state.
+        # After a damaged journal, it is unknown which groups hold training state. But once every
+        # group of the job waits as a joiner, it is clear that none does.
         if state.are_holders_unknown and self._has_everybody_begun_anew():
             state.are_holders_unknown = False
         if self._joiners and self._may_anybody_hold_state():
@@ -184,8 +184,8 @@ class Founding:
         # could continue from that state.
         if not self._joiners and not stateless and not state.strangers:
             return []
-        # Record that the members' groups hold no state. The exception is a group of which another
-        # process is a stranger, since that process does hold state.
+        # `note_gone` records that no process of a group holds training state. That is not true of
+        # a group that has a stranger.
         for member in state.known_members:
             if member.replica_id not in state.strangers:
                 state.note_gone(member.replica_id)
@@ -215,7 +215,11 @@ class Founding:
         return [member for member in self._state.known_members if self._is_stateless(member)]
 
     def _is_stateless(self, member: MemberId) -> bool:
-        """Return whether the member is a joiner, or has told the open round that it lacks state."""
+        """Return whether the member is known to hold no training state.
+
+        Either it is a joiner that is only in a proposal so far, or it has told the open round that
+        it has no state.
+        """
         round_ = self._state.round
         report = round_.reports.get(member) if round_ is not None else None
         return member in self._joiners or (report is not None and not report.has_state)
@@ -259,10 +263,12 @@ class Founding:
         process wakes up. With an open link, it would wait for a Grant that never comes. With a
         closed link, it connects again and says Hello.
 
-        Exception: the link of a *stuck* member, whose script hangs, stays open. Its link thread
-        would say Hello and offer the member's training state, which the script cannot hand over.
+        Exception: the operator may also declare a *stuck* member dead, one whose script hangs. That
+        member's link stays open. If it were closed, the member's link thread would say Hello and
+        offer the training state, which the hanging script cannot hand over.
         """
         state = self._state
+        # A member that the operator has declared dead also has the cause PROCESS_EXITED.
         dead = [
             member
             for member, cause in state.suspects.items()
@@ -276,10 +282,10 @@ class Founding:
 
         Nothing is founded yet in two cases:
 
-        - A joiner may be outdated. It loaded a checkpoint, and was then kept out of the previous
-          history for running another release. That history trained on, and may have saved newer
-          checkpoints. So the joiner is told to start again.
-        - No joiner can be chosen, because none runs the same release on all its ranks.
+        - A joiner's checkpoint may be outdated. The joiner loaded it, and was then kept out of the
+          previous history for running another release. That history trained on, and may have saved
+          newer checkpoints. So the joiner is told to start again.
+        - Every joiner has a mix of releases among its own ranks, so no joiner can be chosen.
         """
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]
         outdated = [peer.member for peer in peers if peer.may_be_outdated]
@@ -339,9 +345,10 @@ class Founding:
     def _tell_why_waiting(
         self, why: str, now: float, *, is_advice_withheld: bool = False
     ) -> list[Effect]:
-        """Tell the newest joiner why it waits, and tell all joiners at most once a second.
+        """Tell the joiners why they wait, if the reason has changed.
 
-        Telling all of them about each arrival would flood the links.
+        The reason may change with each arrival, and telling all joiners each time would flood the
+        links. So all are told at most once a second. In between, only the newest joiner is told.
         """
         if why == self._why_waiting:
             return []

@@ -3,9 +3,9 @@
 The line says what happened to the failed group, and how the others went on. Those two parts come
 from two sides, in either order:
 
-- The group's agent reports the failure, with WorkersFailed. agents.py passes that on. If the whole
-  node has died, nobody reports it, and this file makes the report itself.
-- A Grant leaves the group out. fencing.py passes that on.
+- What happened: the group's agent reports the failure, with WorkersFailed (via agents.py). If the
+  whole node has died, no agent is left to report, and this file makes the report itself.
+- How the others went on: that is known when a Grant leaves the group out (via fencing.py).
 
 lighthouse.py calls `announce_failures` at each tick, which also publishes the failure as an event.
 """
@@ -34,7 +34,8 @@ class _Aftermath(NamedTuple):
     """What is noted of a group that a Grant leaves out, until its agent reports the failure."""
 
     how_others_went_on: str = ""
-    # If this link of the group's agent closes before that report, the whole node counts as lost.
+    # The link of the group's agent. If it closes before the agent has reported the failure, the
+    # whole node counts as lost.
     agent_link: int | None = None
 
 
@@ -50,6 +51,7 @@ class Incidents:
             maxlen=PENDING_FAILURES_MAX
         )
         self._incidents_sent = 0
+        # The key is the failed group's name.
         self._aftermaths: dict[str, _Aftermath] = {}
 
     # ---- what is learned of a failure
@@ -59,10 +61,10 @@ class Incidents:
         self._pending_failures.append(failed)
 
     def note_how_others_went_on(self, member: MemberId) -> None:
-        """Save the text on how the others went on, for the line that `announce_failures` sends.
+        """Note how the others went on, now that a Grant has left this member out.
 
-        That line is sent when the group's agent reports the failure. If the whole node has died, no
-        agent will report it, so the report is made here.
+        The text is kept until the member's agent reports the failure. If the whole node has died,
+        that report never comes, so this method makes the report itself.
         """
         group = member.replica_id
         # A worker that no agent has started has the name "".
@@ -72,22 +74,22 @@ class Incidents:
         agent_of = self._book.agent_of
         link = next((agent_of[name] for name in worker_names if name in agent_of), None)
         self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
-        # If no connected agent runs the member's workers, and none has reported their end, the node
-        # is probably dead.
+        # No connected agent runs these workers, and no agent has reported their end.
         is_agent_missing = link is None and not self._book.why_ended(worker_names)
-        if is_agent_missing and self._expects_agent(member):
+        if is_agent_missing and self._missing_agent_means_dead_node(member):
             self._report_node_lost(group)
 
-    def _expects_agent(self, member: MemberId) -> bool:
-        """Return whether an agent would have reported the member's workers, if their node lived.
+    def _missing_agent_means_dead_node(self, member: MemberId) -> bool:
+        """Return whether to take the member's node for dead, given that its agent was not found.
 
-        That is assumed in two cases:
+        The agent is looked up by the workers' names. If the member has said Hello to this
+        lighthouse, those names are current, so the node counts as dead.
 
-        - The member has said Hello to this lighthouse, with the current names of its workers.
-        - No agent has reported the member's workers as running since a failover, or only some of
-          them. The likeliest cause of a failover is a dead node.
+        Otherwise the names come from the journal, and prove nothing: a living agent may have
+        restarted the workers under new names.
 
-        In any other case, a living agent may have restarted the workers under new names.
+        Exception: a failover is most likely caused by a dead node. So after a failover the node
+        counts as dead, unless agents have since reported all the member's workers as running.
         """
         has_said_hello = self._roster.of(member) is not None
         is_silent_since_failover = member in self._book.agent_not_heard_from
@@ -121,7 +123,7 @@ class Incidents:
             return []
         round_ = self._state.round
         out: list[Effect] = []
-        has_begun = any(map(_has_stepped, self._roster.peers()))
+        has_job_stepped = any(map(_has_stepped, self._roster.peers()))
         connected = {
             peer.member.replica_id for peer in self._roster.peers() if peer.link is not None
         }
@@ -131,17 +133,21 @@ class Incidents:
         for failed in self._pending_failures:
             about_others = self._aftermaths.pop(failed.group, _Aftermath()).how_others_went_on
             is_other_group_connected = bool(connected - {failed.group})
+            # If a round is still open here, it cannot be decided, and the other groups wait.
             if round_ is not None and is_other_group_connected:
                 about_others = f"others wait: {round_.why_undecided}"
             elif not is_anybody_left:
-                about_others = NOBODY_LEFT if has_begun else ""
+                about_others = NOBODY_LEFT if has_job_stepped else ""
             text = "; ".join(filter(None, (failed.what, about_others, failed.then)))
             self._incidents_sent += 1
             # The agent sets `failed.ends_with` if a restart would fail in the same way. The whole
             # job then ends with that exit code, unless it has made a step already.
-            ends_with = 0 if has_begun else failed.ends_with
+            ends_with = 0 if has_job_stepped else failed.ends_with
             incident = Incident(
-                text, ends_with, self._incidents_sent, others_train=has_begun and is_anybody_left
+                text,
+                ends_with,
+                self._incidents_sent,
+                others_train=has_job_stepped and is_anybody_left,
             )
             out.append(SendToNodes(incident, agent_links))
             out.append(_event_of(failed))
@@ -153,18 +159,20 @@ class Incidents:
         round_ = self._state.round
         if round_ is None:
             return not any(map(self._is_awaited, self._pending_failures))
-        # With a `why_undecided`, the others wait. Without it, the round still collects answers.
+        # `why_undecided` is empty while the round still collects answers. It is set once the round
+        # turns out to be undecidable for now, which means that the others wait.
         return bool(round_.why_undecided)
 
     def _is_awaited(self, failed: WorkersFailed) -> bool:
         """Return whether this lighthouse still waits for the failed group to reconnect.
 
-        If so, the group failed while no lighthouse ran, and its round opens only after that wait.
+        Suppose that a group fails while no lighthouse runs. The next lighthouse first gives all
+        members time to reconnect, and opens a round for the group only after that time.
         """
         current = self._state.current
-        away = self._state.return_deadlines
+        not_yet_reconnected = self._state.return_deadlines
         return current is not None and any(
-            m.replica_id == failed.group and current.is_member(m) for m in away
+            m.replica_id == failed.group and current.is_member(m) for m in not_yet_reconnected
         )
 
 
