@@ -81,11 +81,12 @@ class Reducer:
         # True under accelerate, where the script never sees the wrapper. A call of the module then
         # counts as a call of the wrapper.
         self.is_wrapper_hidden = False
-        # The `state_dict` keys that only this module or only the job's state has. train/ddp.py
-        # fills this list when a load fails because the state lacks a key.
+        # train/ddp.py loads the job's weights into the module, from another group or a checkpoint.
+        # If the module has a key that those weights lack, nothing is loaded. `differing` then lists
+        # every key that only one of the two sides has.
         self.differing: list[str] = []
-        # This keeps the values that a joiner has received for buffers and submodules which its
-        # script has not created yet.
+        # A joiner may receive values for buffers and submodules that its script has not created
+        # yet. These *late entries* wait here until the script creates them.
         self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
         # False while the first member's weights have yet to be broadcast. The first forward pass
         # does that, for a module that is wrapped with `init_sync` after the first step has begun.
@@ -160,8 +161,9 @@ class Reducer:
         """Begin the step. A joiner must take over the state now, before anything is computed."""
         self._check_sharding_once()
         if self.differing:
-            # The job's state did not fit the module. The script may have changed the module since,
-            # as by pruning. So ask for another load, which updates `differing` as the step begins.
+            # The job's weights did not fit the module. The script may have changed the module since
+            # then, for example by pruning. So ask for another load. That load happens as the
+            # step begins, and updates `differing`.
             self._engine.live_state.load_again(self._name)
         self._begin_step()
         self._fill_in_and_report_differences()
@@ -197,12 +199,12 @@ class Reducer:
             self._engine.begin_step_for_forward()
 
     def _fill_in_and_report_differences(self) -> None:
-        """Fill in the late entries, and report keys that only the module or the job's state has."""
+        """Load the late entries that exist by now. Report it if the groups' modules differ."""
         keys_to_report = self.differing
         if self.late_entries.are_awaited:
             self.late_entries.fill_in()
-            # A joiner gets several steps to create the missing submodules. So they are reported
-            # only when it no longer runs along.
+            # `lacking` lists the keys of the submodules that are still missing. A joiner may take
+            # several steps to create them, so they are not reported while the joiner runs along.
             if not self._engine.runs_along_now and not keys_to_report:
                 keys_to_report = self.late_entries.lacking
         if keys_to_report:
@@ -215,7 +217,8 @@ class Reducer:
     def _forget_failed_backward_pass(self) -> None:
         """Forget a backward pass that has raised an exception, and so has never ended.
 
-        A pass that has launched a bucket stays open, and its other buckets are reduced later.
+        Exception: a pass that has already launched the reduction of a bucket stays open. Its other
+        buckets are reduced later.
         """
         if self._pass is not None and not self._pass.launched:
             self._pass = None
@@ -256,7 +259,11 @@ class Reducer:
 
     @property
     def _reduces_gradients(self) -> bool:
-        """False within `no_sync()`, and for all but a step's last batch from `sampler.steps()`."""
+        """Whether a backward pass reduces its gradients now, rather than only accumulating them.
+
+        Gradients only accumulate within `no_sync()`, and while `sampler.steps()` has more batches
+        for this step.
+        """
         return self.is_syncing and not self._engine.step_so_far.has_more_batches
 
     def _find_copies(self) -> None:
@@ -344,8 +351,9 @@ class Reducer:
             self._pass = BackwardPass(self._trained.buckets())
         backward = self._pass
         if id(parameter) in backward.arrived:
-            # Autograd has added to this gradient a second time. A bucket that is launched may hold
-            # the incomplete value. In that case `report_error` makes this group vote no.
+            # Autograd has added to this gradient a second time, so overlapping is unsafe. If any
+            # bucket's reduction is launched already, it may have used the incomplete gradient.
+            # `report_error` then makes this group vote no.
             self._may_overlap = False
             if backward.launched:
                 why = (

@@ -96,8 +96,8 @@ class Optimizer(torch.optim.Optimizer):
         self._scheduler_counts_at_commit: list[int] = []
         # The number of steps in a row after which the script has also stepped these schedulers.
         self._double_steps_in_a_row = 0
-        # State from another group or a checkpoint may not fit this optimizer. This field then
-        # describes the optimizer that has saved the state, as in "AdamW of 12 parameters".
+        # Normally "". If state from another group or a checkpoint does not fit this optimizer, this
+        # field describes the optimizer that has saved the state, as in "AdamW of 12 parameters".
         self._mismatched_job_kind = ""
         self._edited_settings = EditedSettings()
         self._tensor_settings = TensorSettings(optimizer.param_groups)
@@ -143,7 +143,8 @@ class Optimizer(torch.optim.Optimizer):
             self._engine.report_error(FloatingPointError("an averaged gradient is not finite"))
         self._check_averaged()
         self._check_schedulers()
-        # The script may have called `scheduler.step()` after an aborted step. This can undo that.
+        # A script that calls `scheduler.step()` after every step also does so after an aborted one.
+        # Undo such a call now, so that the schedule does not run ahead of the job.
         self._script_schedulers.before_step()
         decision = self._engine.decide(turn=self._turn)
         if decision.committed:
@@ -157,8 +158,8 @@ class Optimizer(torch.optim.Optimizer):
     def _check_kind(self) -> None:
         """Raise ConfigError if the job's optimizer state did not fit this optimizer.
 
-        Exception: a group that takes no full part in this step raises nothing. A joiner that only
-        runs along, for example, leaves the quorum instead.
+        Only a group that takes full part in this step raises the error. A joiner that still runs
+        along leaves the quorum instead.
         """
         if self._mismatched_job_kind:
             self._engine.script_differs(
@@ -174,7 +175,8 @@ class Optimizer(torch.optim.Optimizer):
         # average the gradients itself, and is checked in every step.
         wrapped_count = self._engine.modules.wrapped_so_far
         if wrapped_count == 0 or wrapped_count != self._modules_at_last_check:
-            # Stop watching the parameters, and get the ids of those whose gradient the script sets.
+            # `_fed` has watched which parameters autograd reaches. Stop that, and get the ids of
+            # the other parameters. If one of those has a gradient, the script has set it.
             set_by_script = self._fed.stop_and_find()
             # Those parameters are exempt: the script is assumed to derive their gradients from the
             # averaged ones of a wrapped module. Without a wrapped module, nothing is exempt.

@@ -84,11 +84,13 @@ class RankBlocks:
         slot = groups.index(me) * share.total + share.number
         slots = len(groups) * share.total
         have_slots_changed = (slot, slots) != (self._slot, self._slots)
-        # Suppose that a GradScaler has skipped a step after the gradients were reduced. Then
-        # `step_decided` was not called, and the step's blocks are still in `used`. Normally those
-        # blocks commit with the next step. The exception is a change of the slots, as when a group
-        # joins. The new member has no blocks from the skipped step, so this rank would be ahead of
-        # it. In that case the blocks are dropped, and are drawn again.
+        # A GradScaler may skip an update after the gradients were reduced. The engine aborts such a
+        # step, but does not call `step_decided` here. So the step's blocks stay in `used`, and
+        # normally commit with the next step.
+        #
+        # The exception is a change of the slots before that next step, as when a group joins. The
+        # new member has no blocks from the skipped step, so this rank would be ahead of it. In that
+        # case the blocks are dropped, and are drawn again.
         if self._reduced_blocks and have_slots_changed:
             self.used.clear()
             self._reduced_blocks = 0
@@ -206,7 +208,7 @@ class RankBlocks:
 
         - In a loop over `sampler.batches()` it is 1.
         - In a loop over `sampler.steps()` it is the number of this rank's batches in the step.
-        - In either loop it is 0 if the step has no block for this rank's slot.
+        - Exception: in either loop it is 0 if the step has no block for this rank's slot.
         """
         self._reduced_blocks = len(self.used)
         if not self.used:
@@ -256,7 +258,8 @@ class RankBlocks:
     def _drop_reassigned(self) -> None:
         """Empty `used` if its blocks are no longer the ones that this rank has to train on.
 
-        That shows in the first block of `used`, which must be this rank's first of the step.
+        To find out, compare the first block of `used` with the first block that this rank would
+        draw for the step now.
         """
         if self.used:
             self.update_slot()
