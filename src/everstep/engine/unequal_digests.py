@@ -1,8 +1,8 @@
 """Handles a vote that has shown that the members' settings or weights are not all equal.
 
 Each vote compares a digest of the optimizers' settings, and one of a part of the weights. If they
-differ, the state machine asks for the move Compare, and the Stepper calls this on every member.
-The members first take over the settings of the oldest group. If the weights differ too,
+differ, the state machine asks for the move Compare, and the Stepper calls `resolve` on every
+member. The members first take over the settings of the oldest group. If the weights differ too,
 comparison.py finds out which members differ, and this file acts on its verdict.
 
 A *partial* member is a joiner that still copies the state. It runs this code too, and gets the
@@ -33,7 +33,8 @@ class UnequalDigests:
         self._presence = presence
         self._along = along
         self._comparison = comparison
-        # The group that the most recent `_OVERRULED` warning has named, to avoid repeating it.
+        # The group whose settings have most recently replaced this group's own. It is remembered so
+        # that the warning `_OVERRULED` is not repeated for the same group.
         self._overruled_by: MemberId | None = None
 
     def resolve(self, quorum: Quorum, weights_digest: Callable[[], int | None]) -> None:
@@ -46,8 +47,8 @@ class UnequalDigests:
         members = whole_quorum.member_ids
         self._take_over_settings(quorum)
         # Perhaps only the settings differed. So compare again, this time only the weights.
-        # `least` is an allreduce with MIN. Over the members' `extremes`, it finds both the lowest
-        # and the highest digest.
+        # `extremes` returns the pair (digest, -digest), and `least` is an allreduce with MIN. The
+        # result thus shows both the lowest and the highest digest of all members.
         own_extremes = extremes(weights_digest())
         extremes_of_all = process_group.least("the weights", own_extremes)
         if are_equal(*extremes_of_all):
@@ -67,8 +68,8 @@ class UnequalDigests:
         elif has_no_majority:
             difference = Difference.NO_MAJORITY
         elif process_group.rank in finding.differing and not self._along.is_partial:
-            # This member's weights differ from the majority's. The test for `is_partial` is needed
-            # because a partial member's `process_group.rank` is borrowed from another member.
+            # This member's weights differ from the majority's. A partial member is excluded above,
+            # since it has no rank of its own: its `process_group.rank` is another member's rank.
             difference = Difference.HERE
         # If some groups differ from a majority, only the differing groups report to the lighthouse.
         # A group of the majority gives its machine an empty text, which means "report nothing".
@@ -84,7 +85,9 @@ class UnequalDigests:
         process_group, whole_quorum = self._along.without_partial_members(quorum)
         members = whole_quorum.member_ids
         oldest = min(range(len(members)), key=lambda rank: members[rank].incarnation)
-        overruled = self._comparison.level_settings(process_group, oldest)
-        if overruled and self._overruled_by != members[oldest]:
+        # This copies the oldest group's settings. It returns a text about the first setting that
+        # has changed here, or "" if none has.
+        changed_setting = self._comparison.level_settings(process_group, oldest)
+        if changed_setting and self._overruled_by != members[oldest]:
             self._overruled_by = members[oldest]
-            self._presence.log.warning(_OVERRULED, overruled, members[oldest].replica_id)
+            self._presence.log.warning(_OVERRULED, changed_setting, members[oldest].replica_id)

@@ -69,8 +69,9 @@ def check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: str
     # These two statuses reject the HTTP method. A lighthouse accepts every method that we send.
     if response.status in (http.client.METHOD_NOT_ALLOWED, http.client.NOT_IMPLEMENTED):
         raise ConfigError(not_a_lighthouse_message(url))
-    # The API never answers with a web page, so a page with status 200 or 404 means a wrong address.
-    # Other statuses prove nothing: a proxy may send a 502 page while its lighthouse is down.
+    # The API never answers with the type text/html. Even a job's HTML report comes as text/plain.
+    # So a web page with status 200 or 404 means a wrong address. A page with another status proves
+    # nothing: a proxy may send a 502 page while its lighthouse is down.
     is_web_page = response.headers.get_content_type() == "text/html"
     if is_web_page and response.status in (http.client.OK, http.client.NOT_FOUND):
         raise ConfigError(not_a_lighthouse_message(url))
@@ -132,9 +133,10 @@ def _check_status(status: int, text: str, url: str, path: str) -> None:
     if status == http.client.SERVICE_UNAVAILABLE:
         raise LighthouseUnreachable(text)
     if text == NO_SUCH_ROUTE and urlsplit(url).path:
-        # The configured URL has a path after HOST:PORT, and that path may be wrong.
+        # The lighthouse's URL has a prefix, as in http://HOST:PORT/PREFIX, which may be wrong.
         raise ConfigError(not_a_lighthouse_message(url))
     if text == NO_SUCH_ROUTE and path.startswith("/api/v1/force-lead"):
+        # Only an agent that takes part in failover has this route.
         raise ConfigError(f"the lighthouse at {url} has no failover, so it leads already")
     if text == NO_SUCH_ROUTE:
         raise ConfigError(f"the lighthouse at {url} does not know this request: upgrade it")

@@ -1,12 +1,16 @@
 """Lets the operator choose when a job has several training states (rule G12 of docs/protocol.md).
 
-The *served* state is that of the lighthouse's current quorum. A *stranger* is a process outside
-that quorum that keeps a state of its own (strangers.py). Suppose that a connected member holds the
-served state, and that the served state does not descend from a stranger's state. The two states are
-then *rivals*. Both stay until the operator keeps one, with `everstep keep`.
+A *state* here is a training state: the weights and all that goes with them. Only `self._state` is
+something else. It is the JobState, the lighthouse's bookkeeping for the job.
 
-States are compared by their *branch* (core/branches.py). `a.continues(b)` means that state a is b,
-or descends from it.
+The *served* state is that of the lighthouse's current quorum. A *stranger* is a process outside
+that quorum that has a state of its own (strangers.py). If the stranger's state is the served state
+or an ancestor of it, there is nothing to choose. Otherwise the two states are *rivals*, provided
+that a connected member holds the served state. Both stay until the operator keeps one, with
+`everstep keep`.
+
+States are compared by their *branch*, the sequence of quorums that they have gone through
+(core/branches.py). `a.continues(b)` means that state a is b, or descends from b.
 """
 
 import msgspec
@@ -23,33 +27,36 @@ class Rivals:
     def __init__(self, state: JobState) -> None:
         self._state = state
         self._roster = state.roster
-        # `_choice_text` asks the operator to choose. The processes log a warning for each new text.
-        # So the text is built again only when the rivals' groups change, and not with every step.
-        # The step numbers in it may thus be out of date.
+        # For each rival state, the groups that held it when `_choice_text` was built.
         self._rival_groups: list[list[str]] = []
+        # This text asks the operator to choose, and is sent to the job's processes. They log a
+        # warning whenever the text changes. To keep warnings rare, the text is built again only
+        # when the rivals' groups change. The step numbers in it may thus be out of date.
         self._choice_text = ""
         self._has_warned = False
 
     def states(self, now: float) -> list[Rival]:
         """Return the states between which the operator has to choose, the served one first."""
-        state = self._state
-        served = state.served
-        if served is None or not state.strangers or not state.has_holder():
+        job = self._state
+        served = job.served
+        # The *holders* are the connected members that hold the served state.
+        if served is None or not job.strangers or not job.has_holder():
             return []
         # A stranger *is here* if the lighthouse has heard from it recently.
         rival_strangers = [
             stranger
-            for stranger in state.strangers.values()
+            for stranger in job.strangers.values()
             if stranger.is_here(now) and not served.continues(stranger.branch)
         ]
         if not rival_strangers:
             return []
-        holders = list(state.holders())
+        holders = list(job.holders())
         step = max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders)
         names = [peer.member.replica_id for peer in holders]
-        # The operator chooses a state by naming one of its groups. If a member and a stranger share
-        # a name, `keep` picks the stranger. So the served state is not offered under that name.
-        rivals = [Rival([name for name in names if name not in state.strangers], step)]
+        # The operator chooses a state by naming one of its groups. A member and a stranger may have
+        # the same name, and `keep` then picks the stranger. So leave such names out here.
+        rivals = [Rival([name for name in names if name not in job.strangers], step)]
+        # If one stranger's state descends from another's, only the descendant is listed.
         for branch in strangers_quorum.newest_branches(rival_strangers):
             reports = [s.hello.report for s in rival_strangers if s.branch == branch]
             names = [report.member.replica_id for report in reports]
@@ -80,7 +87,8 @@ class Rivals:
     def can_keep(self, group: str, now: float) -> bool:
         """Return whether this group holds one of the rival states.
 
-        If the group is a stranger, its quorum must also be known, since `keep` adopts that quorum.
+        If the group is a stranger, `keep` makes the stranger's quorum the current one. So in that
+        case the lighthouse must also have been told who the members of that quorum are.
         """
         if not any(group in rival.groups for rival in self.states(now)):
             return False
@@ -92,33 +100,35 @@ class Rivals:
     def keep(self, group: str, now: float) -> list[Effect]:
         """Keep this group's state, as the operator has chosen.
 
-        A stranger's state that has diverged from the kept state is marked as obsolete. The stranger
-        drops it after its next Hello. If `group` is a stranger, the served state is given up, and
-        the lighthouse adopts that stranger's quorum.
+        Every stranger's state that has diverged from the kept state is marked as obsolete. Such a
+        stranger is refused at its next Hello, and then drops its state.
+
+        If `group` is itself a stranger, the served state is marked as obsolete too, and the
+        stranger's quorum becomes the current one.
         """
-        state = self._state
+        job = self._state
         if not self.can_keep(group, now):
             return []
-        # `chosen` is None if the group is a member, so that the served state is kept.
-        chosen = state.strangers.get(group)
-        kept = chosen.branch if chosen is not None else state.served
+        chosen_stranger = job.strangers.get(group)
+        kept = chosen_stranger.branch if chosen_stranger is not None else job.served
         assert kept is not None
-        for stranger in state.strangers.values():
+        for stranger in job.strangers.values():
             has_diverged = not (kept.continues(stranger.branch) or stranger.branch.continues(kept))
             if has_diverged:
-                # The stranger may enter a proposed quorum before its next Hello. So its branch is
-                # marked up to the newest quorum that it has heard of.
+                # `report.newest` is the stranger's own quorum, or a later one that was proposed to
+                # it. The stranger may enter the proposed quorum before its next Hello, and its
+                # state must still count as obsolete then. So extend the branch to that quorum.
                 newest = stranger.hello.report.newest or stranger.branch.newest
-                state.mark_obsolete(msgspec.structs.replace(stranger.branch, newest=newest))
+                job.mark_obsolete(msgspec.structs.replace(stranger.branch, newest=newest))
         out: list[Effect] = [Log("state chosen", {"group": group, "history": kept.history})]
         # Remember only the strangers that hold the kept state or an ancestor of it. The others are
         # judged again at their next Hello.
-        state.strangers = {n: s for n, s in state.strangers.items() if kept.continues(s.branch)}
-        # `missed` names the groups that may hold state outside the quorum. The choice is made,
-        # so the job stops waiting for them.
-        state.missed.clear()
-        if chosen is None:
-            return [state.persist(), *out]
+        job.strangers = {n: s for n, s in job.strangers.items() if kept.continues(s.branch)}
+        # `missed` names the groups that the job waits for, because they may hold state outside the
+        # quorum. Now that the operator has chosen, stop waiting for them.
+        job.missed.clear()
+        if chosen_stranger is None:
+            return [job.persist(), *out]
         # The served state is given up. `issued` is its branch, including the proposed quorums.
-        state.mark_obsolete(state.issued)
-        return out + strangers_quorum.adopt_branch(state, kept, now)
+        job.mark_obsolete(job.issued)
+        return out + strangers_quorum.adopt_branch(job, kept, now)

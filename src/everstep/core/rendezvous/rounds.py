@@ -43,13 +43,13 @@ class Rounds:
         self._config = config
         self._roster = roster
         self._round = round_
-        # `barrier.arrived` has the nodes that wait for a round. The nodes that are chosen for one
-        # stay in it until that round is COMPLETE.
+        # `barrier.arrived` has the nodes that wait for a round. A node that is chosen for a round
+        # stays in `arrived` until that round is COMPLETE.
         self.barrier = Barrier()
         # The rendezvous is closed, so there is no next round.
         self.is_closed = False
-        # The nodes' `min_nodes`, as `recount_lacking` last saw it. It is kept when all nodes are
-        # lost, so that the group still asks for replacements.
+        # A copy of the nodes' setting `min_nodes`, which `recount_lacking` updates. The copy stays
+        # when all nodes are lost, so that the group still asks for replacements.
         self.min_nodes_wanted = 0
 
         # The highest round number that was given out here, or that a node has reported.
@@ -66,10 +66,14 @@ class Rounds:
     def join(
         self, node: Node, last_round: RendezvousRound | None, rank: int | None = None
     ) -> list[Effect]:
-        """Handle a node's request for the next round. It had `rank` in `last_round`."""
+        """Handle a node's request for the next round.
+
+        `last_round` is the node's previous round, if it had one. `rank` is the node's rank in that
+        round, and is given only if the node makes the request as it connects.
+        """
         node_id = node.spec.node_id
         if last_round is not None:
-            # By asking for the next round, a node ends its last one for all nodes.
+            # As soon as one node asks for the next round, its previous round is over for all nodes.
             self.highest_ended_number = max(self.highest_ended_number, last_round.n)
             if self._round.stage is Stage.COMPLETE and last_round == self._round.id:
                 self.barrier.arrive(node_id)
@@ -79,7 +83,8 @@ class Rounds:
         if node_id not in self._round.ranks:
             self.barrier.arrive(node_id)
             return []
-        # The node is in the round already. Repeat the message that was lost with its old link.
+        # The node was chosen for the current round already. It asks again because its link broke,
+        # so repeat the message that it may have missed.
         if self._round.stage is Stage.COMPLETE:
             return send_to(node, self._round.completion_message(node_id))
         is_host = self._round.ranks[node_id] == 0
@@ -88,10 +93,13 @@ class Rounds:
         return []
 
     def _keep_rank(self, node_id: str, rank: int) -> None:
-        """List the node in the round's `ranks`, which `dissolve` passes on to the next round.
+        """Let a node carry its rank into the next round, even after a restart of the lighthouse.
 
-        After a restart of the lighthouse, `ranks` has only the nodes that have come back so far.
+        After a restart, the current round is restored, and its `ranks` lists only the nodes that
+        have rejoined it. Then another of its nodes connects, and asks for the next round instead of
+        rejoining. `dissolve` passes on only the ranks in `ranks`, so that node is added here.
         """
+        # `restored_ranks` has the ranks of the nodes that have rejoined.
         is_taken = rank in self._round.restored_ranks
         if not is_taken:
             self._round.ranks.setdefault(node_id, rank)
@@ -146,7 +154,7 @@ class Rounds:
                 f"the address of its store has {len(address)} characters; it must have 1 to "
                 f"{ADDRESS_CHARS_MAX} printable ones"
             )
-            # The address came over the node's link, so `or 0` is only for the type checker.
+            # The node has just sent the address, so it has a link. `or 0` is for the type checker.
             return [Close(node.link or 0, why)]
         self._round.complete(address)
         for node_id in self._round.ranks:
@@ -160,7 +168,7 @@ class Rounds:
     # ---- nodes that wait
 
     def announce_waiting(self) -> list[Effect]:
-        """Notify the round's nodes when the first new node waits, and when none is left."""
+        """Tell the round's nodes when new nodes begin to wait, and when none waits any more."""
         if self._round.stage is not Stage.COMPLETE:
             return []
         # Spares are not counted.
@@ -192,17 +200,20 @@ class Rounds:
             self.min_nodes_wanted = self._round.shared_spec.min_nodes
         if self._round.stage is not Stage.FORMING:
             return 0
+        # `absent` has the previous round's living nodes that have not arrived yet.
         return max(0, self.min_nodes_wanted - len(self.barrier.arrived) - len(self.barrier.absent))
 
     def idle_node(self) -> Node | None:
-        """Return the newest waiting node, if it gets no round here and may go to another group.
+        """Return a waiting node that is of no use here and may go to another group, or None.
 
-        It gets no round if it is a spare, or if too few nodes are here to form one.
+        A waiting node is of no use if it is a spare, or if too few nodes are here to form a round.
+        Only the node that has arrived most recently is considered.
         """
         if not self.barrier.arrived:
             return None
         is_spare = self._round.stage is Stage.COMPLETE and self._free_places == 0
-        if not is_spare and not self.recount_lacking():
+        is_idle = is_spare or self.recount_lacking() > 0
+        if not is_idle:
             return None
         node = self._roster.nodes[next(reversed(self.barrier.arrived))]
         return node if node.spec.any_group and node.link is not None else None
@@ -217,8 +228,8 @@ class Rounds:
             return []
         reason = f"node {node_id} is gone: {why}"
         if self._round.stage is not Stage.COMPLETE:
-            # The round was HOSTING, and must be formed again. Its other nodes have already waited
-            # for latecomers (the *last call*), so they need not wait again.
+            # The round was HOSTING, and must be formed again. Forming normally includes a wait for
+            # latecomers, the *last call*. The other nodes have waited once already, so skip it.
             self._end()
             self.barrier.last_call_ends_at = now
             return [Log("round not completed", {"group": self._config.group, "why": reason})]
