@@ -18,7 +18,8 @@ from typing import Any
 
 from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
 
-# The next entrance is predicted only if the last iterations, up to this many, were equally long.
+# The lengths of this many recent iterations are kept. If all kept lengths are equal, they predict
+# the next entrance.
 LENGTHS_KEPT = 3
 # At most this many call stacks of `current_step()` are recorded as a loop's condition.
 STACKS_MAX = 16
@@ -47,8 +48,11 @@ class Entrances:
     then come in this order:
 
     1. At the draw: `note_entrance`, then `step_begins`.
-    2. At the forward pass: `step_begins` again, then `note_forward`.
+    2. At the forward pass: `step_begins`, then `note_forward`.
     3. Before the vote: `step_made`.
+
+    `step_begins` comes twice because the Engine calls it at each place where a step can begin, even
+    if the step has already begun.
     """
 
     def __init__(self) -> None:
@@ -59,12 +63,13 @@ class Entrances:
         self._is_before_first_pass = True
         # Whether this process's first step began at an entrance. It is None until that step's vote.
         self._loop_has_entrance: bool | None = None
-        # How many steps each of the last iterations had.
+        # How many steps each of the most recent iterations had.
         self._iteration_lengths: list[int] = []
         self._steps_since_entrance = 0
         # The script's loop has an entrance, but the current step has begun somewhere else.
         self._began_mid_iteration = False
-        # The same flag of the *donor*, the member from which this group last took the state over.
+        # When this group joins, it copies the state of a member, its *donor*. This is the donor's
+        # `_began_mid_iteration` at that moment.
         self._donor_began_mid_iteration = False
         # How often `declines_entry` has returned True.
         self._declines = 0
@@ -104,10 +109,10 @@ class Entrances:
             self._passage = _Passage.ENTERED
 
     def step_begins(self) -> None:
-        """Note that the step begins here. A joiner may copy the state now."""
-        # `_iteration_lengths` is empty until the script has completed its first iteration.
+        """Note whether the step begins in mid-iteration, for a joiner that copies the state now."""
+        # No entrance is expected before the script has completed its first iteration.
         expects_entrance = bool(self._loop_has_entrance and self._iteration_lengths)
-        # Any entrance counts here. Whether it was just a prefetch is known only in `step_made`.
+        # Even a prefetch counts as an entrance here, since only `step_made` can recognise one.
         self._began_mid_iteration = expects_entrance and not self._has_passed_entrance
 
     @property
@@ -118,9 +123,10 @@ class Entrances:
     def declines_entry(self) -> bool:
         """Return whether this joiner should leave the quorum again, and enter at another step.
 
-        Suppose that only some iterations have an extra backward pass, and that the members have let
-        the joiner in just before it. The joiner's script starts at the top of its loop, so it would
-        stay one pass behind theirs. That is why it leaves if its donor was not at an entrance.
+        Suppose that some iterations have an extra step, so that the entrances cannot be predicted.
+        The members let the joiner in just before such a step. They are in mid-iteration, while the
+        joiner's script starts at the top of its loop. The two scripts would stay at different
+        places in the loop. So the joiner leaves if its donor's step began in mid-iteration.
         """
         was_mid_iteration = self._donor_began_mid_iteration
         self._donor_began_mid_iteration = False
@@ -158,11 +164,11 @@ class Entrances:
         if length >= JOINER_WAIT_STEPS_MAX:
             return None
         steps_left = length - self._steps_since_entrance
-        # This iteration may already be longer than the last ones.
+        # This iteration may already be longer than the recorded ones.
         return steps_left if steps_left >= 0 else None
 
     def ends_iteration(self) -> bool | None:
-        """Return whether the next step begins an iteration, or None if the entrances do not tell.
+        """Return whether the iteration ends with the step that `step_made` counted most recently.
 
         The result is None if the next entrance cannot be predicted.
 

@@ -111,12 +111,15 @@ class UnevenPasses:
     def may_be_uneven(self, members: Collection[MemberId]) -> bool:
         """Return whether the groups may make different numbers of passes from now on.
 
-        That is possible if some step has had several passes of one module, and a group has come or
-        gone since the history's first step.
+        The Engine asks this after a commit, and passes the step's members. The answer has no effect
+        on the announcements. It is True if both of these hold:
 
-        Call this after every commit, with the step's members. The history's first call records them
-        in `first_members`, and later calls compare with that record. Every member holds the same
-        record, and so gets the same answer.
+        - Some step has had several passes of one module.
+        - A group has come or gone since the history's first step, so the groups may no longer
+          count their batches alike.
+
+        The history's first call sets `first_members`, and later calls compare with it. Every member
+        holds the same `first_members`, and so gets the same answer.
         """
         # A group that leaves lowers the count, and one that starts later has a higher incarnation.
         count_and_newest = [
@@ -130,7 +133,7 @@ class UnevenPasses:
         """Announce the pass before its first bucket is reduced."""
         if self.are_announced and not self._step.is_closed:
             self._step.own_passes += 1
-            # The count of passes is read only from the last announcement, which `close` makes.
+            # Any count will do here. The counts are compared only once all members are in `close`.
             numbers = self._announcement(own_passes=0)
             numbers[_MODULE] = self._modules().index(module) + 1
             self._announce(numbers, waits=False)

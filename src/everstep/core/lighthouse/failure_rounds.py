@@ -31,8 +31,8 @@ from everstep.core.types import NAMES_MAX, FailureRound, MemberId, OrderedSet, R
 WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)
 # A suspect with one of these causes has merely not been heard, and its link is still open.
 UNHEARD = (Cause.SILENT, Cause.NO_READY)
-# A round never waits for a suspect with one of these causes. LINK_CLOSED is not among them, since a
-# closed link may open again.
+# A round never waits for a suspect that has exited or left (KNOWN_DEAD), or that a newer process of
+# its group has superseded. LINK_CLOSED is not listed, since a closed link may open again.
 WILL_NOT_RETURN = (*KNOWN_DEAD, Cause.SUPERSEDED)
 NOBODY_HOLDS = "every group that held the state is dead; the next group to connect starts over"
 
@@ -76,16 +76,18 @@ class FailureRounds:
         return out + self.try_grant(now)
 
     def _note_death(self, member: MemberId) -> None:
-        """Note that the member's group is *gone*: it holds no state, and is not waited for.
+        """Mark a dead member's group as *gone*: it holds no weights, and is not waited for.
 
-        That does not follow if another process of the group is a stranger, with a state of its own.
+        Exception: a different process may have said Hello under the group's name, with weights of
+        its own. That process is a stranger, and the group is then not marked.
         """
         stranger = self._state.strangers.get(member.replica_id)
-        if stranger is None or stranger.hello.report.member == member:
+        has_other_process = stranger is not None and stranger.hello.report.member != member
+        if not has_other_process:
             self._state.note_gone(member.replica_id)
 
     def _evict_proposed_joiner(self, joiner: MemberId, detail: str, now: float) -> list[Effect]:
-        """Evict a suspect that is only in a proposal, which no member is known to have adopted."""
+        """Evict a suspect that is in an outstanding proposal, but not in the current quorum."""
         state = self._state
         out = evict(state, joiner, "suspected while joining: " + detail)
         if state.round is None:
@@ -111,9 +113,10 @@ class FailureRounds:
 
         Most evidence comes only once. Suppose that a member is suspected for its silence, and then
         its agent reports its death. If that report were dropped, the member would still count as
-        possibly alive, and a job without other holders would wait for it without end.
+        possibly alive. If no other member held the weights, the job would wait for it without end.
         """
         earlier = self._state.suspects[suspect]
+        # The signs of death are the causes in WILL_NOT_RETURN, and LINK_CLOSED.
         is_first_sign_of_death = cause in SIGNS_OF_DEATH and earlier not in SIGNS_OF_DEATH
         if cause is Cause.PROCESS_EXITED or is_first_sign_of_death or earlier in WEAK_EVIDENCE:
             self._state.suspects[suspect] = cause
@@ -176,7 +179,7 @@ class FailureRounds:
         if member in state.stuck:
             # Its training thread makes no progress. Only its link thread has answered.
             return []
-        # `_others_if_all_silent` needs this member to be a suspect still, so it comes first.
+        # Check whether all members are suspects, before the suspicion against this one is cleared.
         silent = self._others_if_all_silent(member)
         if member in state.known_members:
             out += clear_suspicion(state, member, "it answered the round")
@@ -209,7 +212,8 @@ class FailureRounds:
         # The round may stay open, so it needs a new deadline.
         state.round.deadline = now + state.config.heartbeat_timeout_s
         out: list[Effect] = []
-        # After a restart of the lighthouse, members still get their full timeout to reconnect.
+        # After a restart of the lighthouse, each member that has yet to reconnect has a return
+        # deadline of its own. The round goes on waiting for such a member until that deadline.
         still_expected = OrderedSet(
             m for m in state.round.unanswered if now < state.return_deadlines.get(m, now)
         )
@@ -237,11 +241,14 @@ class FailureRounds:
         return self._notice(waiting_for, Cause.OUT_OF_STEP, "a round is open")
 
     def _others_if_all_silent(self, member: MemberId) -> list[MemberId]:
-        """Return the other unheard members if `member` ends a silence of all, and else [].
+        """Return the suspects that the round should wait for, now that `member` has answered.
 
-        Such a silence means that the members' network or the lighthouse's has failed, or that the
-        Notice has waited for the journal's disk. Now that `member` answers, the others may soon do
-        so too. A joiner's answer shows nothing of that, since the joiner was never silent.
+        Usually there are none. But all members may fall silent at once, because the network fails,
+        or because the Notice waits for the journal's disk. They all become suspects. When the first
+        of them answers, the others may soon answer too. The result is then those others that are
+        merely unheard and still connected.
+
+        A joiner's answer does not count as that first answer, since the joiner was never silent.
         """
         state = self._state
         if state.current is None or not state.is_current(member):
@@ -274,17 +281,22 @@ class FailureRounds:
             suspects=state.suspects,
             is_founding=state.is_founding,
             departed=state.departed,
-            # This list is not needed unless a member has said Goodbye (`departed`).
+            # These suspects may still be alive. They matter only if a member has said Goodbye.
             may_return=may_return(state) if state.departed else (),
         )
         match count_round(view):
             case Pending(why):
                 return self._tell_why_undecided(why)
-            # Lost means that nobody holds the state, and `is_unused` that no step ever committed.
+            # Lost means that no member that has answered holds the weights. `is_unused` means that
+            # no step has ever committed, so that no training is lost.
             case Lost(is_unused=True):
                 return abandon_founding(state)
             case Lost():
+                # An absent group that may hold the weights is *missed*. The text names such groups,
+                # and advises the operator how to give them up. It is "" if no group is missed.
                 if about_missed := way_out.describe_missed(state, now):
+                    # Just after the lighthouse's start, the groups may yet connect. The text then
+                    # says only that the lighthouse waits for them, and gives no advice.
                     is_early = way_out.has_just_begun(state, now)
                     return self._tell_why_undecided(about_missed, is_advice_withheld=is_early)
                 return self._tell_why_undecided(NOBODY_HOLDS)
@@ -298,10 +310,10 @@ class FailureRounds:
         raise AssertionError("unreachable")
 
     def _risks_evicting_last_holder(self, survivors: tuple[MemberId, ...]) -> bool:
-        """Return whether a Grant risks evicting the last member that holds the state.
+        """Return whether a Grant risks evicting the only member that still holds the weights.
 
-        The risk exists if all survivors have lost their links, while a suspect is still connected.
-        The survivors may have died after they answered. Then only that suspect holds the state.
+        Suppose that the survivors answer, and then all lose their links. They may have died. If a
+        suspect may be alive and is still connected, that suspect may now be the only holder.
         """
         is_connected = self._roster.is_connected
         if any(map(is_connected, survivors)):
@@ -317,7 +329,7 @@ class FailureRounds:
         answered = [m for m in state.current.member_ids if m in reports and m not in state.suspects]
 
         def dispensability(member: MemberId) -> int:
-            """Score how easily the member can be spared. Lacking state outweighs being a leaver."""
+            """Score a member. Of the two ends of a broken path, the higher score is left out."""
             score = 0 if reports[member].has_state else 2
             if member in state.leaving:
                 score += 1

@@ -6,8 +6,9 @@ calls these functions for each Hello that it judges.
 
 `state` is always the lighthouse's JobState. A process's state is its training state: the weights.
 
-Each record has an id. `state.lighthouse` is the id of this record, and `hello.lighthouse` is the id
-of the record under which the process was last welcomed.
+Each record has an id, in fields that are named `lighthouse`. `state.lighthouse` is the id of this
+record. `hello.lighthouse` is the id of the record that the process's quorums come from. An old copy
+has the same id as its original, but a lighthouse that has lost its record makes a new id.
 
 A *branch* is the sequence of quorums that led to a training state (core/branches.py), and `served`
 is the branch of the current quorum. A group is *missed* if the job waits for it, because it may
@@ -35,6 +36,8 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
     served = state.served
     if served is None or hello.lighthouse != state.lighthouse:
         return False
+    # The process's weights descend from the current quorum, and have reached a quorum that is
+    # missing from the record. `has_issued` is True for the quorum ids that the record knows.
     has_later_state = (
         branch is not None
         and branch.continues(served)
@@ -50,7 +53,8 @@ def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
     newest = hello.report.newest
     if newest is None or not _names_unknown_quorum(state, hello):
         return False
-    # `has_passed` says whether a branch includes a quorum id. It ignores the history's name.
+    # Build the branch that leads to `newest`: all ids up to it, except the skipped ones (`gaps`).
+    # `has_passed` says whether a branch includes a quorum id. It does not read `history`.
     heard_of = Branch(lighthouse=hello.lighthouse, history="", newest=newest, gaps=hello.gaps)
     return heard_of.has_passed(served.newest)
 
@@ -75,17 +79,18 @@ def _names_unknown_quorum(state: JobState, hello: Hello) -> bool:
     newest = hello.report.newest
     if newest is None or state.has_issued(hello.lighthouse, newest):
         return False
-    # A quorum of another record is always news. A quorum of this record is news only if its id is
-    # above every id that the lighthouse has read in the journal, or in an earlier Hello.
+    # The record lacks this quorum. If the quorum comes from a record with another id, it is news.
+    # Otherwise it is news only if its id is above every id that the lighthouse has read in the
+    # journal, or in an earlier Hello.
     return hello.lighthouse != state.lighthouse or newest > state.highest_id_seen
 
 
 def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
     """Mark the peers of a process as missed, if the process names an unknown quorum.
 
-    The process itself has no training state. But `hello.peers` names members of that quorum, which
-    may still hold the state. Nobody is marked if the operator has given the state up, or if a
-    connected member holds the current quorum's state (`has_holder`).
+    This is called only for a process without weights. `hello.peers` names members of the unknown
+    quorum, and those may still hold weights. Nobody is marked if the operator has given the job's
+    weights up, or if a connected member holds the current quorum's weights (`has_holder`).
     """
     if not _names_unknown_quorum(state, hello) or state.is_state_given_up or state.has_holder():
         return []
@@ -103,15 +108,15 @@ def advance_ids_past(state: JobState, hello: Hello) -> None:
     newest = hello.report.newest or QuorumId(0, 0)
     if hello.lighthouse == state.lighthouse:
         state.highest_id_seen = max(state.highest_id_seen, newest)
-        # The process's ids come from this record. They may go up to the ids issued so far.
+        # The process's ids come from this record. The present epoch can stay unless they exceed
+        # the most recent ids that the lighthouse has issued.
         quorum_limit = QuorumId(state.epoch, state.seq)
         round_limit = FailureRound(state.epoch, state.rounds_opened)
     else:
         # The process's ids come from another record, so they could collide with any id of the
-        # present epoch. They must all be of earlier epochs.
+        # present epoch. That epoch can stay only if the process's ids are from earlier epochs.
         quorum_limit = QuorumId(state.epoch, 0)
         round_limit = FailureRound(state.epoch, 0)
-    # An id beyond its limit forces a later epoch.
     if newest > quorum_limit or hello.round > round_limit:
         state.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
 
