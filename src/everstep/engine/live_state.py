@@ -43,7 +43,7 @@ class Checkpoints:
     """
 
     since_due_s = 0.0
-    """The seconds since the last checkpoint was due, whichever group wrote it."""
+    """The seconds since a checkpoint was most recently due, whichever group wrote it."""
     is_asked_for = False
     """Whether this group writes a checkpoint before the next step."""
     saved_at: float | None = None
@@ -79,11 +79,11 @@ class Checkpoints:
     ) -> tuple[int, dict[str, object] | None] | None:
         """Read the checkpoint that a new history begins with. Return its step and `load`'s result.
 
-        The history begins at `lineage.step`. `is_expected` is True if the script's own state is of
-        another step, so that a checkpoint is needed. `own` returns the script's current state.
+        The history begins at `lineage.step`. Raises RecoveryFailed unless this group's newest
+        checkpoint is of that step. `own` returns the script's current state, for `load`.
 
-        Return None if there is no checkpoint and none is needed. Otherwise this group's newest
-        checkpoint must be that of `lineage.step`, or RecoveryFailed is raised.
+        Exception: if the script's own state is already of that step, the caller passes
+        `is_expected=False`. The group may then have no checkpoint at all, and the result is None.
         """
         newest = self.newest()
         if newest is None and not is_expected:
@@ -104,7 +104,10 @@ class Checkpoints:
         """
 
     def state_replaced(self, since_due_s: float) -> None:
-        """Note that a checkpoint or the state of another group has replaced this group's state."""
+        """Note that a checkpoint or the state of another group has replaced this group's state.
+
+        The loaded state includes a value for the attribute `since_due_s`, which is passed here.
+        """
 
     def is_due(self, step: int) -> bool:  # noqa: ARG002
         """Return whether a checkpoint is due. This is asked once after each committed step.
@@ -142,12 +145,12 @@ class LiveState:
 
     def __init__(self) -> None:
         self._parts: dict[str, tuple[Save, Load]] = {}
-        # The state that `load` was given. It is kept for late loads until the next vote.
+        # The *recovered* state, which `load` was given. It is kept for late loads until the next
+        # vote.
         self._recovered: dict[str, object] = {}
-        # These parts have yet to load `_recovered`: they were made or changed after the recovery.
-        # `load_late` loads them.
+        # The parts that have yet to load their recovered state. `load_late` loads them.
         self._pending_loads: OrderedSet[str] = OrderedSet()
-        # These parts were registered after the last `load`, and may have their initial values.
+        # The parts registered since the most recent `load`. They may have their initial values.
         self.new_parts: set[str] = set()
         self.checkpoints = Checkpoints()
         # Exchanges values among the ranks of this group. It is None until the Manager has started.
@@ -156,9 +159,9 @@ class LiveState:
         self.is_from_checkpoint = False
         # Why the state could not be lent last time. The same reason is not logged again.
         self._last_refusal = ""
-        # The received values for single entries that a wrapped module does not have yet, such as a
-        # buffer that its first forward pass registers. The module's Reducer loads these values, not
-        # `load_late`. Each key is the name under which a module is registered.
+        # A wrapped module may receive a value for a `state_dict()` entry that it does not have yet,
+        # such as a buffer that its first forward pass registers. Such values wait here, under the
+        # module's registered name. They are loaded by the module's Reducer, not by `load_late`.
         self.late_entries: dict[str, LateEntries] = {}
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
@@ -264,7 +267,11 @@ class LiveState:
         ]
 
     def load_again(self, name: str) -> None:
-        """Note that a part has changed, so that `load_late` loads its recovered state again."""
+        """Have `load_late` load this part's recovered state, even if the part has loaded it before.
+
+        The recovered state may fit a part only after the script has changed that part, such as by
+        `optimizer.add_param_group`.
+        """
         if name in self._recovered:
             self._pending_loads.add(name)
 
@@ -286,9 +293,11 @@ class LiveState:
         """Drop the recovered state. Raises ConfigError if the script has not made all its parts.
 
         The engine calls this before every vote, but only the first call after `load` has work to
-        do. A partial member `may_lack_parts`, because its script has more steps in
-        which to make the parts. Those parts then get their state from the donor, at a later vote
-        (`CatchUp.check`).
+        do.
+
+        With `may_lack_parts`, a missing part is no error. A partial member passes it, since its
+        script may still make the part in a later step. The part then gets its state from another
+        group, at a later vote (`CatchUp.check`).
         """
         self.load_late()
         unknown = [name for name in self._recovered if name not in self._parts]

@@ -110,8 +110,8 @@ class Stepper:
         self._attempt = AttemptRecord()
 
         self.has_ever_begun = False
-        # Whether the quorum had groups that have returned after a failure, when the last attempt
-        # ended. All ranks of this group agree on it.
+        # Whether the quorum has a group that has returned after a failure. This is updated at the
+        # end of each attempt, to the same value on all ranks of this group.
         self.has_returned_members = False
         # Whether `reduce_optional` may be used. It becomes False for good if the members' scripts
         # turn out to ask for optional reductions at different points.
@@ -155,21 +155,23 @@ class Stepper:
 
         This joins, builds a process group and recovers as needed, and is cheap otherwise.
 
-        A follower does not wait to settle if its leader has begun the attempt already
-        (`replica.has_leader_begun`). The leader's script may be waiting for the follower's, in a
-        collective of the script's own. If a failure came and the follower waited here for the new
-        quorum, neither would go on.
+        Exception: a follower begins at once if its leader has begun the attempt already
+        (`replica.has_leader_begun`). Suppose that the leader begins, and its script then waits for
+        the follower in a collective of the script's own. Now another member fails. This group
+        cannot enter the next quorum until that collective has ended. So if the follower waited
+        here to settle, the two ranks would wait for each other.
         """
         if self._begun is not None:
             return False
         replica = self._replica
         if self._presence.group_size > 1 and not replica.lighthouse:
-            # Without a lighthouse, a group leaves without a vote, so its ranks may notice that at
-            # different times. A rank that has not noticed yet begins the save that is due, and may
-            # wait for this rank in a collective `state_dict()`. So this rank saves too, before it
-            # can raise GroupDrained below.
+            # A checkpoint that is due is normally saved further below, after the check whether the
+            # group leaves. But without a lighthouse, the ranks may learn at different times that
+            # their group leaves. One rank could then raise GroupDrained, while another waits for
+            # it in the save, since `state_dict()` may be a collective. So all ranks save first.
             self._save_if_due()
         with self._presence.changed:
+            # Only a process without a lighthouse sets `is_leave_requested`.
             if self._presence.is_leave_requested or (
                 replica.has_left and not replica.has_leader_begun
             ):
@@ -200,8 +202,8 @@ class Stepper:
     def settle(self) -> None:
         """Settle again if a failure has come since the current attempt was begun.
 
-        `manager.evaluate` calls this, since other members may be blocked in that attempt until this
-        member builds the new process group.
+        `manager.evaluate` calls this. After such a failure, the other members may be blocked in the
+        current attempt until this member has built the new process group.
 
         Between two attempts nobody is blocked, and this does nothing. It must not begin an attempt,
         which may save or lend the state: the script may have swapped in other weights to evaluate.
@@ -362,7 +364,10 @@ class Stepper:
         return move
 
     def _units_to_hand_over(self) -> int:
-        """Return how many units of this attempt are final. Call this under the lock.
+        """Return how many units of this attempt the script should have. Call this under the lock.
+
+        These are the units that the machine has counted as complete. `journal.given` says how many
+        of them the script has already.
 
         The script must get these units even if the group has been evicted since. The scripts on the
         group's other ranks may have them already, and may be waiting for this rank's script.
@@ -417,10 +422,11 @@ class Stepper:
                 raise
 
     def _give_up_optional(self, quorum: Quorum) -> None:
-        """Turn optional reductions off and raise StepInterrupted, if that resolves the mismatch.
+        """Turn optional reductions off if they are why the members' operations differ.
 
-        The error forces a new process group, which is the only way out of an operation that some
-        members have begun already. If nothing is turned off, this returns.
+        The members decide that together. If they turn the reductions off, this raises
+        StepInterrupted. The error forces a new process group, which is the only way out of an
+        operation that some members have begun already. Otherwise this just returns.
         """
         is_own_operation_required = not self._journal.awaits_optional
         if not agree_to_give_up_optional(
@@ -475,7 +481,7 @@ class Stepper:
             # the other members' gradients are on their way.
             self._attempt.weights = self._attempt.weights or self._voter.weights_digest(self._begun)
         self._journal.wait_next()
-        # `given` counts the units before the one just reduced, and units are numbered from 0.
+        # The unit just reduced is the first that the script lacks, so its index is `given`.
         self._presence.feed(UnitReduced(quorum.id, unit=self._journal.given))
         with self._presence.changed:
             units_due = self._units_to_hand_over()

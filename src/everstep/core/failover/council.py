@@ -51,9 +51,9 @@ from everstep.core.types import BoundedDict, BoundedSet
 POLL_S = 0.5
 # The interval at which a leader polls the endpoints and the addresses of lost nodes.
 INVITE_S = 1.0
-# An agent that forces the lead by itself first waits this long without a leader. The agent's list
-# of voters may be out of date, and new voters may have a leader. The wait gives that leader time to
-# invite the agent.
+# An agent must have been without a leader for this long before it forces the lead, unless the
+# operator orders it. The voters that the agent finds dead may have been replaced long ago, and the
+# council may still have a leader. The wait gives that leader time to invite the agent.
 FORCE_AFTER_S = 3.0
 # An agent remembers at most this many addresses of each kind.
 HINTS_MAX = 16
@@ -91,11 +91,11 @@ class Council:
         # For each address at which another job has answered, the endpoints of that job.
         self.other_jobs: dict[str, tuple[str, ...]] = BoundedDict(OTHER_JOBS_MAX)
         # The search for a council begins at these addresses. `listed` are the job's nodes, as the
-        # scheduler lists them. At `remembered`, this node saw the job's voters before its restart.
+        # scheduler lists them. `remembered` are the voters that this node knew before its restart.
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
-        # The remembered voters may still have a council, even if they do not answer. The Search
-        # weighs that risk when it decides whether this agent may found a new council.
+        # The Search decides whether this agent may found a new council. It needs the remembered
+        # voters, since one that does not answer may be cut off, and still be in a council.
         remembered = [address for address in config.remembered if address in self._contacts]
         self.search = Search(self._contacts, remembered)
         self._enter("", config.me, now)
@@ -224,8 +224,8 @@ class Council:
         could_change_voters = self.raft.may_change_voters
         out += self._posts(self.raft.receive(sender, body, now))
         if self.raft.may_change_voters and not could_change_voters:
-            # This message has committed an entry that Raft was waiting for, and the voters may now
-            # change again. Have `tick` make the next change at once, if one is due.
+            # Raft allows one change of the voters at a time, and this message has made the next
+            # change possible. Have `tick` make that change at once, if one is due.
             self._poll_at = now
         return out
 
@@ -290,8 +290,8 @@ class Council:
             return False
         if not self.id:
             return True
-        # We stay in our council if our job is past NEW, the phase in which it holds no training
-        # state. We also stay if the other council's job has ended.
+        # We give way only while our job is NEW, which means that no group holds training state yet.
+        # And we never give way to a council whose job has ended.
         if self.phase is not JobPhase.NEW or view.phase is JobPhase.ENDED:
             return False
         # The agents of both councils make this same comparison, so only one council gives way.
@@ -361,9 +361,9 @@ class Council:
     def _should_force_lead(self, now: float) -> bool:
         """Return whether this agent is to force the lead, since no election can ever succeed.
 
-        Only an agent at an endpoint forces the lead by itself. If there are several endpoints,
-        their agents must not all do so at once. So each agent waits for FORCE_AFTER_S plus its own
-        `founds_after_s`, which differs from endpoint to endpoint.
+        Without the operator's order, only an agent at an endpoint forces the lead. If there are
+        several endpoints, their agents must not all do so at once. So each agent waits for
+        FORCE_AFTER_S plus its own `founds_after_s`, which differs from endpoint to endpoint.
         """
         after_s = self._config.founds_after_s
         if after_s is None or not self._is_volunteer or not self.voters:
@@ -385,8 +385,8 @@ class Council:
         keeps_record = is_ordered and self.me in self.voters
         if not keeps_record:
             entry = Entry(is_record_lost=self.phase is JobPhase.TRAINS)
-        # The old council's voters may never have heard of this agent, so this agent must invite
-        # them. A leader invites the addresses in its entry's `absent`, so add the voters there.
+        # Some former voters may still live, and may never have heard of this agent. A leader
+        # invites every address in `entry.absent`, so add the former voters' addresses there.
         lost = tuple(address for address in self._voter_addresses if address != self.me.address)
         entry = msgspec.structs.replace(
             entry, absent=self._endpoints.add_stable_addresses(entry.absent, lost)
@@ -464,7 +464,7 @@ def _phase_of(entry: Entry) -> JobPhase:
     if record.ended:
         return JobPhase.ENDED
     # The job trains if a history has begun, or if groups outside the record's quorum may hold
-    # training state. `forgotten` is None if there are no such groups. Any tuple means that there
-    # may be some, even an empty tuple: their names are then unknown.
+    # training state. `forgotten` names such groups, and is None if there are none. An empty tuple
+    # means that there may be some whose names are unknown.
     may_others_hold_state = record.forgotten is not None
     return JobPhase.TRAINS if record.history or may_others_hold_state else JobPhase.NEW

@@ -48,7 +48,7 @@ Verdict = tuple[Refused | None, list[Effect]]
 
 
 class _UnseenState(msgspec.Struct):
-    """The groups whose state the operator has given up before anybody had seen it.
+    """The groups that were absent when the operator gave up the job's state.
 
     Suppose that group B is unreachable, and the operator starts a new history. If B connects later,
     it must drop its state. But the lighthouse may never have learned that state's branch, and so
@@ -151,7 +151,8 @@ class Strangers:
         state = self._state
         member = hello.report.member
         served = state.served
-        # A member's own quorum (`branch.newest`) is always one that this history has issued.
+        # `branch.newest` is the quorum that the process is in. The process can be a member only if
+        # that quorum was issued in the current history.
         if served is None or not state.issued.continues(branch):
             return False
         if branch.newest in state.proposals:
@@ -184,9 +185,9 @@ class Strangers:
         Such a state may be newer than all that the record knows, so only the operator can make it
         obsolete.
         """
-        # Until the new history begins, the operator's order covers every group. The exception is an
-        # order that this lighthouse has only read from the journal. Such an order may be older than
-        # the group's training state.
+        # Until the new history begins, the operator's order covers every group. But the order must
+        # have been given to this very lighthouse process. An order that was only read from the
+        # journal may be older than the group's training state.
         if self._state.is_state_given_up and self._was_told_to_give_up:
             return True
         # Once the new history has begun, the order covers only the groups that were absent when the
@@ -203,8 +204,8 @@ class Strangers:
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
         elif branch.history == state.history:
-            # The process belongs to the current history. It has made its steps after the checkpoint
-            # from which this history began.
+            # The process belongs to the current history. That history began at the checkpoint, so
+            # the checkpoint has none of the steps made since.
             return False
         else:
             # The process belongs to another history. Compare its step with the checkpoint from
@@ -221,9 +222,12 @@ class Strangers:
         member = hello.report.member
         if state.is_state_given_up:
             return Refused(RefusalCode.JOB_ENDED, GIVEN_UP), []
-        if state.current is None and (state.ended or not state.joiners):
-            # EVICTED would make the process a joiner. With nobody to get the state from, it would
-            # found a new history with the stale weights that it has in memory.
+        # An evicted process joins again, and needs another group's state. That state comes from the
+        # current quorum, or else from joiners that are about to found a new history.
+        is_history_about_to_begin = bool(state.joiners) and not state.ended
+        if state.current is None and not is_history_about_to_begin:
+            # End the process. If it were evicted, it would found a new history itself, with the
+            # stale weights that it has in memory.
             return Refused(RefusalCode.JOB_ENDED, "the job ended while this group was away"), []
         detail = f"the job has gone on without the state of {member}; it recovers and joins again"
         out: list[Effect] = [of_member(EventKind.MEMBER_EVICTED, member, evidence=detail)]
@@ -243,16 +247,18 @@ class Strangers:
         came_at = before.came_at if before else now
         state.strangers[name] = Stranger(hello, branch, heard_at=now, came_at=came_at)
         if state.ended:
-            # The record says that the job has ended, but the stranger's weights are not obsolete.
-            # So the record is of an earlier run. Forget that run's end and its history.
+            # The record says that the job has ended. The state of that ended run is obsolete, but a
+            # stranger's state is not. So the stranger is of a later run than the record. Forget the
+            # earlier run's end and its history.
             state.ended = False
             state.history = ""
         # The stranger names its peers, so the lighthouse now knows which groups may hold state.
         state.are_holders_unknown = False
-        # A stranger sends its whole quorum once it has been refused. Before that, it sends only the
-        # first few members, in `hello.peers`.
+        # The first Hello of a stranger names only a few members of its quorum, in `hello.peers`.
+        # After a refusal, its Hellos name all members, in `hello.quorum`.
         peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
-        # `note_missed` returns whether it has added an entry. It leaves an existing entry as it is.
+        # `note_missed` adds a group to `state.missed`, and returns whether it has done so. It
+        # leaves an existing entry as it is.
         are_new = [state.note_missed(group, now, branch) for group in (name, *peers)]
         # Overwrite the stranger's own entry, since its branch may have changed.
         state.missed[name] = Missed(now, branch)
