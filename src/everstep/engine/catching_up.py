@@ -108,7 +108,8 @@ class CatchUp:
         self.has_weights = False
         # The most recent entry has overwritten some of this rank's tensors.
         self.has_written = False
-        # How far this rank has caught up. It sends this with its next vote.
+        # How far this rank has caught up, which it sends with its next vote: FETCHING during the
+        # sweeps, CHECKING after them, and WHOLE once it may contribute.
         self.standing = Standing.WHOLE
 
     @property
@@ -184,12 +185,13 @@ class CatchUp:
         assert begun.quorum_id is not None
         sweep = self._progress.sweep
         self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
-        # The donor lets us read its state during this step only if this group's standing at the
-        # previous vote was FETCHING. A group is FETCHING while any of its ranks has a sweep to do.
+        # At the previous vote this group sent FETCHING if any of its ranks had a sweep to do. Only
+        # then does the donor let the group read its state during this step.
         group_standing = begun.partial[begun.rank]
         if group_standing is not Standing.FETCHING:
             return
-        # `state_dict()` may be a collective, so a rank whose sweeps are over calls it too.
+        # `save` calls the script's `state_dict()`, which may be a collective of the group. So every
+        # rank calls `save`, even a rank whose own sweeps are over.
         own_state = self._state.save()
         if sweep is None:
             return
@@ -262,14 +264,15 @@ class CatchUp:
             )
             self._state.load_parts(donors_state, differing)
         lacking = pieces.unknown_parts or self._state.lacking_modules()
-        # If the script has registered no module and no optimizer, `roles` is empty. `pieces` then
-        # has to guess, and lists every large tensor that it has replaced as a weight.
+        # `pieces.replaced_weights` lists the weights that this check has replaced. If the script
+        # has registered no module and no optimizer, `roles` is empty, and `pieces` has to guess
+        # which tensors are weights. It guesses that every large tensor is one.
         are_weights_guessed = not roles
         if lacking:
             self._wait_for_script(progress, begun.quorum_id, lacking)
         elif are_weights_guessed and progress.entry_took_all:
-            # The entry has left no tensor outdated. So a tensor that differs now may well be one
-            # that differs between groups on purpose, and is not counted as a repaired weight.
+            # Ignore the guessed weights. The entry has copied every tensor, so a tensor that
+            # differs now may well be no weight, but something that each group keeps for itself.
             self._update_standing(progress, begun.quorum_id, repairs=())
         else:
             self._update_standing(progress, begun.quorum_id, pieces.replaced_weights)
@@ -289,9 +292,10 @@ class CatchUp:
     ) -> None:
         """Decide whether this rank may contribute. `repairs` are the weights that a check replaced.
 
-        Equal weights are not enough. This rank's optimizer must also have stepped, which shows that
-        it makes the same update as the donor's.
+        The rank may contribute if its weights still equal the donor's after its own optimizer has
+        stepped. That shows that both optimizers make the same update.
         """
+        # The *faults* are the repairs that count against this rank.
         faults = repairs
         if progress.was_exact and progress.has_stepped:
             # The weights equalled the donor's before this rank's optimizer stepped. That step may

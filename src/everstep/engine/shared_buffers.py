@@ -82,6 +82,7 @@ class _Step:
     rollback: torch.Tensor | None = None
     # Whether the next pass broadcasts. As in torch's DDP, a pass in `no_sync()` makes this False.
     sends_next: bool = True
+    # A forward pass of this step has broadcast the buffers.
     has_sent: bool = False
     # `before_vote` sets this. If the step commits, it becomes `SharedBuffers._kept`.
     to_keep: _Kept | None = None
@@ -160,18 +161,18 @@ class SharedBuffers:
 
         Such a *rollout* changes the buffers. Under torch's DDP the next training pass sees those
         changes, since DDP skips the broadcast after a pass without gradients. This class preserves
-        the changes too, within the limits that `_write_broadcast` describes.
+        the changes too, but a broadcast spares only the buffers in `self._small`.
         """
         return self._module.training and not torch.is_grad_enabled()
 
     def _can_send(self, copies: Copies | None) -> bool:
         if not self.are_shared:
             return False
-        holds_part = copies is None and self._engine.presence.group_size > 1
+        holds_part_of_model = copies is None and self._engine.presence.group_size > 1
         # The broadcast is an *optional* reduction: the step can do without it. `makes_optional`
         # says whether the job still makes such reductions. They are turned off once the groups make
         # different numbers of forward passes, or are likely to.
-        return not holds_part and self._engine.stepper.makes_optional
+        return not holds_part_of_model and self._engine.stepper.makes_optional
 
     def _save_for_rollback(self) -> torch.Tensor | None:
         """Save and return a snapshot at the step's first training pass. Else return None."""
@@ -182,8 +183,8 @@ class SharedBuffers:
 
     def _send(self, own: torch.Tensor, copies: Copies | None) -> None:
         """Broadcast the buffers from rank 0 within this group, and then from the first group."""
-        # Each of these two broadcasts appends its result here, if it takes place. Only the newest
-        # result is written to the module.
+        # Each of these two broadcasts appends its result here, if it takes place. If both take
+        # place, only the second result is written to the module.
         received: list[torch.Tensor] = []
         this_groups_snapshot = own
         if copies is not None:
@@ -209,8 +210,8 @@ class SharedBuffers:
         rollout they got the kept values, and then the rollout changed them. Writing the broadcast
         would undo those changes.
 
-        The exception covers only `self._small`, because the kept values may hold no other buffer
-        (see `before_vote`). The other buffers need this broadcast to get the first group's values.
+        The other buffers are written even after a rollout. The kept values often cover only
+        `self._small`, so the other buffers need this broadcast to get the first group's values.
         """
         skipped_places = self._small.places if self._follows_rollout else ()
         self.all.write(snapshot, skipped={place.name for place in skipped_places})

@@ -68,7 +68,7 @@ class Notifier:
         # The exit code and the reason of the group that ended last on this node.
         self._exit_code: int | None = None
         self._why_ended = ""
-        # Whether the lighthouse has heard of that end, and so can give its alarm to any agent.
+        # Whether the lighthouse was told that this group has ended.
         self._lighthouse_knows_end = False
 
     @contextlib.contextmanager
@@ -154,8 +154,8 @@ class Notifier:
         elif self._outage_since is None:
             self._outage_since = time.monotonic()
         is_new_error = str(error) != self._last_error
-        # Do not warn once the lighthouse has heard of the group's end. It may have restarted since
-        # then, and no longer know the job.
+        # Warn that the lighthouse refuses the polls. Exception: the lighthouse was already told of
+        # this node's end. It may have restarted since and forgotten the job, which does no harm.
         if isinstance(error, ConfigError) and is_new_error and not self._is_end_left_to_lighthouse:
             log.warning("--notify gets no alarms from the lighthouse: %s", error)
         self._last_error = str(error)
@@ -175,11 +175,12 @@ class Notifier:
         if self._outage_since is None or self._last_answer is None:
             return
         outage_s = now - self._outage_since
-        # Each agent reports an outage only once. Those behind it send the hourly reminders.
+        # Each agent reports an outage only once. Agents at later positions send the reminders.
         if self._has_reported_outage(self._outage_since, now):
             return
-        # Under failover, an outage means that most voters are lost, and probably the agent at
-        # position 0 too. So each voter that is left acts as if it were at position 0.
+        # Under failover, the *voters* are the agents that elect who runs the lighthouse. An outage
+        # then means that most voters are lost, and the agent at position 0 is probably lost too.
+        # So each surviving voter acts as if it were at position 0.
         position = 0 if self._is_voter() else self._position
         if outage_s < OUTAGE_GRACE_S + position * HOUR_S:
             return
@@ -223,8 +224,8 @@ class Notifier:
     def _is_end_left_to_lighthouse(self) -> bool:
         """Whether this agent can leave the alarm about the job's end to the lighthouse.
 
-        It can if the lighthouse was told how the group here has ended, and has answered an earlier
-        poll. That answer shows that the lighthouse supports alarms.
+        A lighthouse that was told how the group here has ended can give that alarm to any agent.
+        The lighthouse must also support alarms, which it has shown if it has ever answered a poll.
         """
         return self._lighthouse_knows_end and self._last_answer is not None
 
@@ -249,9 +250,10 @@ class Notifier:
             self._poll(is_last=True)
             return
         # The poll has failed. For example, the lighthouse is gone, or it has restarted and no
-        # longer knows the job. So an agent must report the end itself. Only the one at position 0
-        # does, and only if the lighthouse cannot have handed that alarm to another agent.
-        if self._exit_code is None or self._position != 0 or self._is_end_left_to_lighthouse:
+        # longer knows the job. The agent at position 0 then reports the job's end itself.
+        # Exception: the lighthouse may already have given that alarm to another agent.
+        is_left_to_others = self._position != 0 or self._is_end_left_to_lighthouse
+        if self._exit_code is None or is_left_to_others:
             return
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(
             self._exit_code, "has failed"

@@ -141,9 +141,9 @@ class LighthouseMachine:
         self._stragglers = Stragglers()
         self._recoveries = RecoveryBook()
         self._books = Books()
-        # When the job waits for a missing group, people are advised how to give that group up. Just
-        # after the lighthouse's start that would be premature, since the group may still connect.
-        # So until this time they get the text way_out.JUST_BEGUN instead.
+        # When the job waits for a missing group, the lighthouse tells people why, and adds *advice*
+        # on how to give that group up (way_out.py). Just after the lighthouse's start the group may
+        # still connect, so the advice is withheld until this time.
         self._advice_withheld_until: float | None = None
         # For each member, the quorum in which a peer has last blamed it for a failed collective.
         self._blamed_in: dict[MemberId, QuorumId] = {}
@@ -197,7 +197,7 @@ class LighthouseMachine:
         if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
             self._advice_withheld_until = None
             # If a round is open, `try_grant` tells the members again why it waits, now with advice.
-            if self._last_reason_lacks_advice:
+            if self._is_advice_withheld:
                 out += self._rounds.try_grant(now)
         propose_at = self._proposer.next_deadline()
         is_proposal_due = propose_at is not None and now >= propose_at
@@ -236,8 +236,8 @@ class LighthouseMachine:
         return self._rounds.suspect(member, cause, suspicion.detail, now)
 
     @property
-    def _last_reason_lacks_advice(self) -> bool:
-        """Whether the last reason given for the job's wait names no way out yet."""
+    def _is_advice_withheld(self) -> bool:
+        """Whether people were told why the job waits, but not yet how they can end the wait."""
         round_ = self._state.round
         if round_ is not None:
             return round_.is_advice_withheld
@@ -249,7 +249,7 @@ class LighthouseMachine:
             self._detector.next_deadline(),
             self._founding.next_deadline(),
             self._end.next_deadline(),
-            self._advice_withheld_until if self._last_reason_lacks_advice else None,
+            self._advice_withheld_until if self._is_advice_withheld else None,
             self._proposer.next_deadline(),
             self._state.paths.next_deadline(),
             round_.deadline if round_ is not None else self._stuck.next_deadline(),
@@ -267,8 +267,8 @@ class LighthouseMachine:
         if isinstance(message, AskDonor):
             donor = donors.donor_for(self._state, message)
             if donor.addresses:
-                # The sender now reads the donor's state. If the last member asks to leave
-                # meanwhile, that member waits for the reader, so that the job does not end.
+                # The sender is about to join, and first reads the donor's state. If the job's only
+                # member asks to leave meanwhile, it waits a while for the sender to take over.
                 self._drains.note_reader(now)
             return [Send(donor, (link,))]
         peer = self._roster.on(link)
@@ -305,8 +305,8 @@ class LighthouseMachine:
     def _on_heartbeat(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
         state = self._state
         out: list[Effect] = []
-        # A joiner is not proposed while its script still computes, or while it is *away*: it has
-        # stepped aside, and is not ready for another try. This heartbeat may end either condition.
+        # Two things delay a joiner's proposal: its script still computes, or it is *away* (it has
+        # stepped aside, and is not ready for another try). Check whether this heartbeat ends that.
         was_not_ready = peer.is_away or is_busy_in_script(peer.heartbeat)
         has_become_ready = was_not_ready and not (beat.is_away or is_busy_in_script(beat))
         peer.heartbeat = beat
@@ -333,8 +333,9 @@ class LighthouseMachine:
         state = self._state
         quorum_id = message.quorum_id
         if message.has_joiners and self._is_lost_proposal(quorum_id) and state.round is None:
-            # The members wait for joiners that nobody will send into that quorum. Without joiners
-            # they train on, and a round could count a leaver's older report against them.
+            # An earlier lighthouse proposed this quorum, and the journal then lost the proposal.
+            # The members now wait for the quorum's joiners, but this lighthouse does not know whom
+            # to send in. A round ends that wait.
             why = f"quorum {quorum_id} was adopted, whose proposal the journal has lost"
             return self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         out: list[Effect] = []
@@ -344,8 +345,8 @@ class LighthouseMachine:
         assert state.current is not None
         if state.round is not None:
             return out + self._rounds.restate_round(now)
-        # A joiner of the proposal may have failed before the adoption. That opened no round, since
-        # it was not a member then. Now it is one, and the others would wait for it.
+        # A joiner may have failed before the adoption, when it was no member and so caused no
+        # round. Now that joiner is a member, and without a round the others would wait for it.
         dead = state.current_suspects()
         if dead:
             cause = state.suspects[dead[0]]
@@ -355,7 +356,11 @@ class LighthouseMachine:
     def _is_lost_proposal(self, quorum_id: QuorumId) -> bool:
         """Return whether an earlier lighthouse has proposed this quorum, and the record lacks it.
 
-        A member keeps its proposals when a lighthouse takes the job over (strangers_quorum.py).
+        The members can still adopt such a proposal, since they keep their proposals when another
+        lighthouse takes the job over (strangers_quorum.py).
+
+        If the proposal only removes leavers, the members train on, and the caller must open no
+        round. A leaver's outdated answer to that round could cost the others their training state.
         """
         current = self._state.current
         is_newer = current is not None and quorum_id > current.id
@@ -423,8 +428,8 @@ class LighthouseMachine:
         self._joiners.discard(peer.member)
         self._detector.forget(peer.member)
         out: list[Effect] = []
-        # Skip the event for a peer that a proposal has removed: its MEMBER_LEFT was published when
-        # that proposal was adopted.
+        # Publish MEMBER_LEFT for a member or a joiner. A leaver that an adopted proposal has
+        # removed is neither: its MEMBER_LEFT was published at the adoption.
         if peer.member in state.known_members or was_joiner:
             left = of_member(
                 EventKind.MEMBER_LEFT, peer.member, quorum=state.current, evidence=message.reason
@@ -434,8 +439,9 @@ class LighthouseMachine:
             return out + self._proposer.propose(now)
         state.note_gone(peer.member.replica_id)
         state.departed[peer.member] = message.had_state
-        # At the end of the training the others are about to leave as well, so no round opens for
-        # `leave_grace_s`. If they go on instead, their next collective fails and tells us at once.
+        # Wait `leave_grace_s` before opening a round for this member: if the training has ended,
+        # the others are about to leave too. If the others train on, their next collective fails,
+        # and their report of that failure opens a round at once.
         self._detector.expect_end(
             peer.member, f"left: {message.reason}", now + self._config.leave_grace_s
         )
@@ -489,8 +495,8 @@ class LighthouseMachine:
         out = self._recoveries.gone(member, "its link to the lighthouse closed")
         if is_known:
             return out
-        # The job's last members put off leaving until a joiner has their state. If this process
-        # was that joiner, they need not wait any longer.
+        # The process may have been a joiner, so the next quorum may change. For example, members
+        # that have put off leaving until this joiner has their state may now go (handover.py).
         return out + self._proposer.propose(now)
 
     # ---- what the server asks, for the operator

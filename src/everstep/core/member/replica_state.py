@@ -6,8 +6,9 @@ Follower (follower.py) is for the other ranks of a group, and copies the fields 
 After the fields come the methods: simple questions, what the training thread does next, what the
 member tells others, how its time is counted, and the state changes that the rules call.
 
-The top of replica.py explains the words *frozen*, *barrier*, *settled* and *in doubt*. Labels such
-as L2 and T1 name rules in docs/protocol.md. In the comments on the fields, "it" is this member.
+The *barrier* is the first collective of a new quorum, in which the members compare their training
+states. The top of replica.py explains the words *frozen*, *settled* and *in doubt*. Labels such as
+L2 and T1 name rules in docs/protocol.md. In the comments on the fields, "it" is this member.
 """
 
 from typing import NamedTuple
@@ -137,10 +138,10 @@ class ReplicaState:
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # It reports no state, but steps may have committed with its vote. That happens when it has
-        # run along (P1), or has voted and then dropped weights that differed from the others'.
-        # The lighthouse gets this flag as `Report.has_dropped`, to tell such a member from a joiner
-        # that has never voted. A commit needs every vote, so that joiner's quorum has made no step.
+        # A member that reports no state has usually never voted. A commit needs every vote, so the
+        # lighthouse concludes that the member's quorum has committed no step. This flag, sent as
+        # `Report.has_dropped`, marks the two exceptions: the member has run along (P1), or it has
+        # voted and then dropped its state because its weights differed from the others'.
         self.may_have_voted_without_state = False
 
         self._init_end()
@@ -154,9 +155,9 @@ class ReplicaState:
         self._leave_deadline: float | None = None
         self.has_left = False
         # A group that has rejoined after a failure may still be in its loop when the others finish
-        # the job. The lighthouse then *relieves* it: it leaves in place of its next vote (T6).
+        # the job. The lighthouse then *relieves* the group, which leaves instead of voting (T6).
         self.is_relieved = False
-        # It has left a job that goes on without it, or that others have finished.
+        # It has left, and other groups either train on or have already finished the job.
         self.others_stay = False
         # In a group of several ranks: the script has ended on one of them.
         self.has_some_script_ended = False
@@ -175,7 +176,7 @@ class ReplicaState:
         # This member is partial. Its `lineage` then only says which step it follows, and is
         # reported neither to the lighthouse nor to other members.
         self.is_partial = False
-        # The vote that adopted the current quorum has let joiners in.
+        # It has entered the current quorum by adopting a proposal that added joiners.
         self.lets_in = False
         # Its tensors still hold the outdated values of a state that it has dropped.
         self._has_older_state = False
@@ -202,13 +203,15 @@ class ReplicaState:
         # Heartbeats carry the report until `_recovery_until`.
         self._recovery: RecoveryReport | None = None
         self._recovery_until = 0.0
-        # The training thread sets the next three fields without the lock.
+
+        # -- The training thread sets the next three fields without the lock.
         # The time of the newest checkpoint.
         self.saved_at: float | None = None
         # If a save has failed since that checkpoint: when, and why.
         self.failed_save: tuple[float, str] | None = None
         # The step and the value of the last loss that the script has reported.
         self.loss: tuple[int, float] | None = None
+
         # The script counts its steps itself, in a loop over a `range` (engine/own_count.py). The
         # training thread sets this.
         self.counts_by_itself = False
@@ -249,7 +252,7 @@ class ReplicaState:
 
     @property
     def holds_state(self) -> bool:
-        """Whether this member has the state of its `lineage`, so that a job may go on from it."""
+        """Whether this member has the complete training state, so that the job can rely on it."""
         return self.lineage is not None and not self.is_partial
 
     @property
@@ -297,9 +300,10 @@ class ReplicaState:
     def given_in(self, attempt_id: AttemptId) -> int:
         """Return how many units the script gets in an attempt, even if the state was dropped since.
 
-        Suppose that rank 0's script has got a unit, and the group is evicted before the slower
-        rank 1 has handed that unit to its script. Rank 0's script goes on, and may wait for rank 1
-        in a collective of the group. So rank 1's script must still get the unit.
+        Suppose that a group has two ranks. Rank 0 hands the results of a unit to its script. Then
+        the group is evicted and drops its state, before rank 1 has done the same. Rank 0's script
+        goes on, and may wait for rank 1 in a collective of the group. So rank 1's script must still
+        get that unit's results.
         """
         if attempt_id == self.attempt_id:
             return self.units
@@ -335,10 +339,10 @@ class ReplicaState:
         if self.is_in_doubt:
             return Wait("a collective failed; the lighthouse decides")
         if not self.is_settled:
-            # Build comes first. It ends with the barrier, which yields the plan. A member that holds
-            # the state is then settled. A member without a lineage must still Recover.
             if self.plan is not None and self.lineage is None:
+                # The barrier is over and has yielded the plan, but this member lacks the state.
                 return self._move_to_recover(self.quorum, self.plan)
+            # The move Build sets up the quorum's process group, and ends with the barrier.
             return Build(self.quorum, self._claim())
         if self.phase is Phase.VOTING:
             return Compare(self.quorum) if self.deferred_vote is not None else Wait("the vote")
@@ -364,10 +368,12 @@ class ReplicaState:
         if not lacks_members:
             return Vote(quorum, must_be_no=False)
         if self._proposals:
-            # The step must abort. The vote still adopts the proposal, which lets joiners in (T4).
+            # Too few members are left to commit. Vote all the same, because the vote also adopts
+            # the proposed quorum, which may bring joiners (T4).
             return Vote(quorum, must_be_no=True)
         if self.is_relieved:
-            # A relieved member need not wait for more members: this move makes it leave the job.
+            # The others have finished the job, so do not wait for more members. When the training
+            # thread comes to cast this vote, the member leaves the job instead (T6).
             return Vote(quorum, must_be_no=True)
         return Wait(
             f"{len(self.whole_members)} replica groups are fewer than "
@@ -399,8 +405,8 @@ class ReplicaState:
             self.lineage if self.holds_state else None,
             self.attempt,
             self.units,
-            # A member that wants to leave lets no joiner run along. Joiners get the state sooner
-            # that way, because all members pause for the transfer.
+            # A member that wants to leave needs the joiners to get the state soon. So it lets no
+            # joiner run along, and all members pause for the transfer, which is faster.
             runs_along=self.runs_along and not self.wants_to_leave,
             is_partial=self.is_partial,
             has_older_state=self._has_older_state,
@@ -461,9 +467,8 @@ class ReplicaState:
         if self._link.next_beat_at is not None:
             stopwatch.note_heartbeat(self._link.next_beat_at, now)
         if not self.holds_state:
-            # Heartbeats carry the fetch's report while the group lacks the state, and for
-            # REPORT_REPEAT_S longer. The end of this rank's own fetch would be too early to stop:
-            # another rank of the group may still be fetching.
+            # Heartbeats report on the fetch until REPORT_REPEAT_S after the whole group has the
+            # state. This rank's own fetch may end earlier, while another rank is still fetching.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None
@@ -541,8 +546,8 @@ class ReplicaState:
             and self.quorum is not None
             and self._is_below_minimum(self.quorum)
         )
-        # Some members have entered this quorum without state, and the job is still at the step at
-        # which they entered. Until the next commit, the time counts as waiting for those joiners.
+        # If joiners have entered this quorum, the time until its first commit counts as waiting for
+        # them. `plan.lineage.step` is the step at which they entered.
         awaits_joiners = (
             self.plan is not None
             and len(self.plan.source_of) > 0  # one entry for each rank without state
