@@ -3,17 +3,18 @@
 An evaluation begins no training step. The groups that made the latest step have equal weights, and
 are at the same place of the script. Each gets a *share* of the batches. There are three stages:
 
-1. The first group sends its modules' buffers to the others (evaluation_handover.py).
+1. One group, the *source*, sends its modules' buffers to the others (evaluation_handover.py).
 2. Each group sums the script's function `measure` over its share, and exchanges sums with each of
-   the others. evaluation_peers.py makes these exchanges, and gives each member a *number*. Share n
-   belongs to the member with the number n.
+   the others.
 3. If a group has died or times out, each of the others evaluates the missing share itself. So they
    need not agree on who has failed. All get the same bits, since neither the shares nor the order
    in which they are added change.
 
 A group that has only run along in the latest step is a *listener*, and has no share. It receives
-the sums of the others, so that its script acts on the same result as theirs. Listeners count as
-members here. With 3 shares, the members 0 to 2 evaluate, and the listeners' numbers begin at 3.
+the sums of the others, so that its script acts on the same result as theirs.
+
+All these groups are the evaluation's *members*. evaluation_peers.py makes their exchanges, and
+gives each member a *number*. Share n belongs to member n, and the listeners are numbered last.
 
 If the ranks of a group hold copies of the model, they divide the group's share among them. Rank r
 does all of the above with rank r of the other groups, and then the ranks of each group add up their
@@ -67,10 +68,10 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
     # A digest of which samples each batch of the loader has, or 0 if the loader does not tell. It
     # must be the same in all groups.
     order: int
-    # The shape of the sum, and its numbers. A share without a batch has none.
+    # The sum is a tensor. These are its shape and its elements, both empty if there was no batch.
     shape: tuple[int, ...] = ()
     sums: tuple[float, ...] = ()
-    # False if the member did not receive the first group's buffers before it evaluated.
+    # False if the member did not receive the source's buffers before it evaluated.
     has_buffers: bool = True
 
 
@@ -165,11 +166,11 @@ class Evaluation:
         return torch.stack(totals).sum(0)
 
     def is_first_survivor(self) -> bool | None:
-        """Return whether all members before this one were lost during `run`.
+        """Return whether all members with a lower number than this one were lost during `run`.
 
-        If so, this group becomes the main one (main_rank.py). A member is *lost* if its share is
-        missing and it is no longer alive. One that has sent its share and then left does not count
-        as lost, since it may simply have finished its script.
+        If so, this group becomes the main one, which saves and logs (main_rank.py). A member is
+        *lost* if its share is missing and it is no longer alive. One that has sent its share and
+        then left does not count as lost, since it may simply have finished its script.
 
         Return None if this member is a listener, or is the only member with a share. Return False
         if this member has left the quorum itself.
@@ -206,12 +207,12 @@ class Evaluation:
     def _evaluate_with_same_buffers(
         self, evaluate: Callable[[int], Share], empty: Share, buffers: EvaluationBuffers
     ) -> dict[int, Share]:
-        """Hand the buffers over, evaluate, and exchange shares. Repeat that if the sender dies."""
+        """Hand the buffers over, evaluate, and exchange shares. Repeat that if the source dies."""
         peers = self._peers
         handover = BufferHandover(peers, buffers, SHARE_TIMEOUT_S)
         holds_whole_model = self._siblings_with_copies is not None or self._presence.group_size == 1
         shares: dict[int, Share] = {}
-        # `source` is the member that sends its buffers. The loop repeats only if that one fails.
+        # Member 0 is the first source of the buffers. The loop repeats only if a source fails.
         for source in range(peers.share_count):
             began_at = time.monotonic()
             has_buffers = handover.run(source)
@@ -221,24 +222,26 @@ class Evaluation:
             own_share_s = time.monotonic() - began_at - buffers_s
             timeout_s = self._timeout_for_shares(buffers_s, own_share_s)
             shares = {peers.own_number: own} | self._exchange_shares(own, timeout_s)
+            # The shares at hand can be added up if all were evaluated with the same buffers. That
+            # is so if all had the source's buffers, or if there is at most one share. The empty
+            # shares of listeners do not count.
             have_buffers = [
                 share.has_buffers for number, share in shares.items() if number < peers.share_count
             ]
-            # Were all shares evaluated with the same buffers? That always holds for a single share.
-            used_same_buffers = len(have_buffers) < 2 or all(have_buffers)
+            used_same_buffers = all(have_buffers) or len(have_buffers) <= 1
             if used_same_buffers:
                 break
+            # Some member did not get the buffers. In the next two cases, that is accepted.
             source_has_answered = source in shares
             if source_has_answered:
-                # A source that still answers is not replaced. All shares count as they are, even
-                # the share of a member that did not get the buffers.
+                # A source that still answers is not replaced.
                 break
             if not holds_whole_model:
                 # All ranks of the group would have to evaluate again together, and they have no way
                 # to agree on that.
                 break
-            # The source has died before all had its buffers. The next member takes its place.
-            # The exchanges then repeat. New keys keep them apart from the earlier exchanges.
+            # The source has died before all had its buffers. Repeat the exchanges, with the next
+            # member as the source. They need new keys in the members' key-value stores.
             peers.use_new_keys()
         return shares
 
@@ -248,13 +251,13 @@ class Evaluation:
             # A listener has no share to time, so it uses the timeout of a collective. The wait for
             # a member ends earlier if its sums arrive, or if it leaves the quorum.
             return self._presence.replica.config.collective_timeout_s
-        # The handover of the buffers has already used up `buffers_s` of SHARE_TIMEOUT_S.
+        # The handover of the buffers took `buffers_s`. That time counts towards SHARE_TIMEOUT_S.
         return max(SHARE_TIMEOUT_S - buffers_s, SHARE_TIMEOUT_FACTOR * own_share_s)
 
     def _sum(
         self, batches: Iterable[Any], measure: Callable[[Any], Any]
     ) -> tuple[tuple[int, ...], tuple[float, ...]]:
-        """Return the shape and the numbers of the sum. Without a batch both are empty."""
+        """Return the shape and the elements of the sum. Without a batch both are empty."""
         total: torch.Tensor | None = None
         with torch.no_grad():
             for batch in batches:
@@ -278,10 +281,10 @@ class Evaluation:
         would wait for their sums, while they wait for it in their next step. To detect that, the
         others tell each listener when they begin an evaluation.
 
-        Only rank 0 of a group steps aside, which ends the wait of the group's other ranks too.
+        Rank 0 steps aside for its whole group, which ends the wait of the other ranks too.
 
-        Exception: a listener may have become a whole member at the end of the latest step. Only a
-        partial member can step aside, so such a listener just waits for up to SHARE_TIMEOUT_S.
+        Exception: a listener may have become a whole member at the end of the latest step. A whole
+        member cannot step aside. It waits for up to SHARE_TIMEOUT_S, and then just returns False.
         """
         presence = self._presence
         with presence.changed:
@@ -292,9 +295,9 @@ class Evaluation:
         deadline = time.monotonic() + timeout_s
         # `exchange` returns an entry for each member whose message "begun" has arrived.
         have_begun = self._peers.exchange("begun", b"", range(self._peers.share_count), timeout_s)
-        # Suppose that the others have sent "begun" and disconnected before this listener got here.
-        # `exchange` then returns at once, without any entry. So the others also count as having
-        # begun if `exchange` has returned before the deadline.
+        # The others send "begun" and then disconnect, without waiting for the listeners. If this
+        # listener comes after that, `exchange` returns at once with no entry. So a return before
+        # the deadline also counts as a sign that the others have begun.
         may_have_begun_earlier = time.monotonic() < deadline
         if have_begun or may_have_begun_earlier:
             return True
@@ -330,8 +333,11 @@ class Evaluation:
     def _shares_on_all_ranks(self, shares: dict[int, Share]) -> dict[int, Share]:
         """Return those of `shares` that have arrived on every rank of this group.
 
-        `run` then evaluates the same missing shares on all ranks. Exception: ranks that hold copies
-        of the model evaluate independently of each other, so each keeps all of its `shares`.
+        `run` evaluates each share that is not returned. Ranks that hold parts of the model must all
+        evaluate the same batches, since their forward passes may need each other.
+
+        Exception: ranks that hold copies of the model evaluate independently of each other, so each
+        keeps all of its `shares`.
         """
         missing = [number for number in range(self._peers.share_count) if number not in shares]
         if self._siblings_with_copies is None:
@@ -339,16 +345,12 @@ class Evaluation:
         return {number: share for number, share in shares.items() if number not in missing}
 
     def _missing_on_any_rank(self, missing: list[int]) -> list[int]:
-        """Return the shares that any rank of this group lacks.
-
-        Each rank holds a part of the model, so all must evaluate the same batches: their forward
-        passes may need each other.
-        """
+        """Return the numbers of the shares that any rank lacks. `missing` has this rank's."""
         if self._presence.group_size == 1:
             return missing
         values = self._peers.gather_within_group(msgspec.msgpack.encode(missing))
         lacking: set[int] = set()
         for value in values:
             lacking.update(msgspec.msgpack.decode(value, type=list[int]))
-        # If the all-gather has failed, `lacking` is empty, and only this rank's own list is known.
+        # `lacking` includes `missing`. But a failed gather gives no values, and leaves it empty.
         return sorted(lacking or missing)

@@ -1,8 +1,10 @@
 """Tells the agents of this job from those of other jobs (V11 of docs/protocol.md).
 
-An *endpoint* is an address in `--rdzv-endpoint`, where an agent looks for its job. Most agents do
-not listen at an endpoint themselves. Two jobs may have the same token and id, and differ only in
-their endpoints.
+An *endpoint* is an address in `--rdzv-endpoint`, where an agent looks for its job. Two jobs may
+have the same token and id, and differ only in their endpoints.
+
+Every agent listens at some address. It is *at an endpoint* if that address is in its own
+`--rdzv-endpoint`. Most agents are not.
 
 An agent (council.py) *polls* another by sending it a `View`, and gets a `View` as the answer. Each
 `View` lists the endpoints that its sender knows.
@@ -38,29 +40,31 @@ class JobEndpoints:
     def is_of_this_job(self, view: View) -> bool:
         """Return whether the view's sender runs this job, and not another with its token and id.
 
-        Two agents run the same job if they have an endpoint in common. But one endpoint may have
-        two spellings. Suppose that agent A was given "node0:29400". Agent B was given
-        "10.0.0.1:29400", and listens there. A polls "node0:29400" and reaches B. That shows that
-        both spellings mean the same endpoint.
+        The sender runs this job in three cases:
+
+        1. Its list of endpoints and ours have an entry in common.
+        2. The lists spell one endpoint in two ways. Suppose that agent A was given "node0:29400".
+           Agent B was given "10.0.0.1:29400", and listens there. A polls "node0:29400" and reaches
+           B. That shows that both spellings mean the same endpoint.
+        3. This node is new to the job, and the sender answers at one of our endpoints. A new node
+           may be given the address of any living agent, even one that is at no endpoint.
         """
         if any(endpoint in self._endpoints for endpoint in view.endpoints):
             return True
         polled_address = view.asked_at
         if not view.is_answer:
-            # The sender has polled us. In the example, the sender is A and we are B.
+            # The sender has polled us. This is case 2 if the sender is A and we are B.
             has_sender_polled_its_endpoint = polled_address in view.endpoints
             return has_sender_polled_its_endpoint and self._config.is_at_endpoint
-        # The sender answers our poll. In the example, we are A and the sender is B.
+        # The sender answers our poll. Cases 2 and 3 both need a poll of one of our endpoints.
         have_we_polled_our_endpoint = polled_address in self._endpoints
         if not have_we_polled_our_endpoint:
             return False
         if view.is_at_endpoint:
-            # The sender listens at an endpoint that it was given, as B does.
+            # This is case 2: we are A, and the sender is B.
             return True
-        # We have no endpoint in common with the sender, yet it answers at one of ours. If this node
-        # is new, we accept the sender: a new node may be given any living node as its endpoint.
-        # If this node has been in the job before, the job has learned our endpoints. The sender
-        # lists none of them, so it runs another job.
+        # Case 3 is left. It is only for a new node, because a job learns the endpoints of each node
+        # that joins it. If this node had been in the sender's job, case 1 would have applied.
         # `remembered` holds the addresses at which this node has seen the job's voters.
         has_been_in_job = bool(self._config.remembered)
         return not has_been_in_job

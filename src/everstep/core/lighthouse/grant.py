@@ -5,8 +5,10 @@ there are *survivors*, the members that go on. They become the next quorum, and 
 says what becomes of the interrupted step. Every other member of the old quorum or of a proposal
 is *left out*.
 
-If nobody holds the state and the history has provably committed no step, there is no Grant.
-`abandon_founding` then closes the round.
+If nobody holds the training state and the history has provably committed no step, there is no
+Grant. `abandon_founding` then closes the round.
+
+The argument `state` is always the lighthouse's knowledge of the job, not the training state.
 """
 
 from everstep.core.lighthouse.decision import contradicting, resolve
@@ -24,35 +26,40 @@ def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) ->
     assert state.current is not None
     old = state.current
     round_ = state.round
-    known = state.known_members
+    old_and_proposed = state.known_members
     reports = [round_.reports[m] for m in survivors]
     out: list[Effect] = []
     # A member whose report contradicts the others is faulty, and is left out as well.
     for report in contradicting(reports):
         out += note_suspect(state, report.member, Cause.CONTRADICTORY, f"it reports {report}")
     survivors = tuple(m for m in survivors if m not in state.suspects)
+    # The resolution says what becomes of the interrupted step.
     resolution = resolve([round_.reports[m] for m in survivors])
     kept = OrderedSet(survivors)
-    left_out = [m for m in known if m not in kept]
+    left_out = [m for m in old_and_proposed if m not in kept]
     new = state.new_quorum({m.id: m for m in old.members if m.id in kept})
     state.current = new
     state.round = None
     state.is_founding = False
     state.proposals.clear()
     state.latest_proposal = None
+    # For each suspect, the cause for which it was suspected.
     causes = dict(state.suspects)
     state.suspects.clear()
-    # The Grant names the *relieved* survivors, which vote on no further step. They have rejoined
-    # after a failure, and all older members have finished the training (ending.py).
+    # A group that has rejoined after a failure must not train past the job's end. Once all older
+    # members have finished the training, the Grant names it as *relieved*: it votes on no further
+    # step (ending.py).
     relieved = tuple(m for m in state.ending.relieved_in(old) if m in kept)
     for member in left_out:
         has_said_goodbye = member in state.departed
         if not has_said_goodbye:
+            # Depending on the cause, this records that the member's group has failed.
             state.ending.note_left_out(member, causes.get(member))
         state.departed.pop(member, None)
         state.leaving.discard(member)
     out.append(state.persist())
-    # Those who have the old member list get only the difference, and the others the whole list.
+    # Survivors that have the old member list get only the difference, and the others the whole
+    # list. `change` is one of these two forms, and `links` are the connections that get it.
     for change, links in state.roster.member_lists_for(new, old, survivors):
         grant = Grant(
             round=round_.id,
@@ -90,24 +97,26 @@ def _leave_out(
 ) -> list[Effect]:
     """Evict the members that the Grant leaves out (rule G7).
 
-    A member that is left out only because it has no state becomes a joiner instead. `causes` has
-    the members that were suspects, each with its cause.
+    A suspect is always evicted. `causes` has the suspects, each with its cause. Of the other
+    members, two kinds are spared, and wait as joiners for the next proposal:
+
+    - a connected member that has answered in the round that it holds no training state
+    - a joiner that was only proposed, and was not yet in the `old` quorum
     """
     evicted = []
     for member in left_out:
         report = round_.reports.get(member)
-        answered_without_state = (
-            report is not None and not report.has_state and member not in causes
-        )
-        if answered_without_state and state.roster.is_connected(member):
+        answered_without_state = report is not None and not report.has_state
+        is_suspect = member in causes
+        if answered_without_state and not is_suspect and state.roster.is_connected(member):
             _make_joiner_without_state(state, member)
-        elif not old.is_member(member) and member in state.joiners and member not in causes:
-            # This joiner was proposed but never switched in. It waits for the next proposal.
+        elif not old.is_member(member) and member in state.joiners and not is_suspect:
+            # This joiner was only proposed. It stays a joiner.
             continue
         else:
             state.joiners.discard(member)
             evicted.append(member)
-    # fencing.py reads this table, and may have the evicted suspects' processes killed.
+    # Note the evicted suspects for fencing.py, which may have their processes killed.
     state.left_out.update((member, causes[member]) for member in evicted if member in causes)
     out: list[Effect] = []
     for member in evicted:
@@ -118,7 +127,7 @@ def _leave_out(
 
 def _make_joiner_without_state(state: JobState, member: MemberId) -> None:
     state.joiners.add(member)
-    # The member lives on. "Gone" means only that its group holds no state.
+    # The member lives on. "Gone" means only that its group holds no training state.
     state.note_gone(member.replica_id)
 
 
@@ -126,6 +135,7 @@ def _why_left_out(state: JobState, member: MemberId, cause: Cause | None) -> str
     if cause is Cause.WARMING_UP:
         return "its first steps are slow: the others go on, and it joins them when it is done"
     if cause is Cause.BROKEN_PATH:
+        # Some members cannot reach each other, so this group may have to stay out for a while.
         pause = state.paths.pause_of(member.replica_id)
         if pause is not None:
             return pause.why

@@ -4,12 +4,12 @@ The other ranks are its followers (follower.py). The leader collects their repor
 rules of replica.py for the whole group:
 
     barrier ended, gradients reduced    counts when all ranks have reported it
-    state recovered                     counts when all ranks have fetched it; then they load it
+    state recovered                     counts when all ranks have fetched it; then they apply it
     vote                                is cast when all ballots are in, and is ok if they all are
     collective failed, drain, setback   counts at once, whichever rank reports it
     Ready (in a failure round)          is sent when all ranks have aborted their collectives
     heartbeat, Hello                    is sent only while no rank is silent (vouching.py)
-    Goodbye                             is sent when all ranks have left
+    Goodbye                             is sent when the script has ended on all ranks
 
 The ranks' messages are in group_messages.py. A report names its quorum, step and attempt, so that a
 late report changes nothing.
@@ -94,8 +94,8 @@ class Leader(Replica):
     def __init__(self, config: ReplicaConfig, group_size: int, now: float) -> None:
         super().__init__(config)
         self.group_size = group_size
-        # `_lends_at` has the address at which each rank serves its state. A follower's is "" until
-        # all ranks have reported ReadyToJoin.
+        # The inherited `_lends_at` has the address at which each rank serves its state to joiners.
+        # A follower's address is "" until all ranks have reported ReadyToJoin.
         self._lends_at += ("",) * (group_size - 1)
         # The events that the ranks have reported, by the event's type and then by rank. An event
         # that belongs to a quorum or an attempt is forgotten when that is over.
@@ -112,7 +112,7 @@ class Leader(Replica):
         self._severed: QuorumId | None = None
         self._last_sent_view: View | None = None
         self._attempts_begun = 0
-        # Every rank has fetched its part of the state, and this rank has yet to apply its part.
+        # Every rank has fetched its part of the state. This rank has yet to *apply* (load) its own.
         self._has_to_apply = False
 
     def receive(self, event: ToMember | ReplicaEvent | FromRank, now: float) -> list[Effect]:
@@ -140,10 +140,10 @@ class Leader(Replica):
 
     @property
     def have_all_scripts_ended(self) -> bool:
-        """Whether the script has ended on every rank.
+        """Whether the script has ended on every rank. A rank reports that with the event Leave.
 
-        The inherited `has_left` is about the group's place in the job instead. It can be true while
-        the scripts still run, for example after a drain.
+        This differs from the inherited `has_left`, which says that the group has left the job.
+        `has_left` can be true while the scripts still run, for example after a drain.
         """
         return len(self._reports[Leave]) == self.group_size
 
@@ -158,12 +158,12 @@ class Leader(Replica):
 
     @property
     def _may_followers_leave(self) -> bool:
-        """Whether the followers are told that the group has left, which ends their scripts."""
+        """Whether to tell the followers to end their scripts. They get this as `View.has_left`."""
         has_own_script_ended = LEADER_RANK in self._reports[Leave]
         if has_own_script_ended:
             return True
-        # The lighthouse may release this group while the group's last vote is still on its way.
-        # That vote may yet commit the step, so the followers must stay until it has ended.
+        # The followers also end once the group has left the job. Exception: a vote that is still on
+        # its way may yet commit the step, so the followers must stay until that vote has ended.
         return self.has_left and not self._is_vote_on_its_way
 
     @property
@@ -174,9 +174,10 @@ class Leader(Replica):
 
     @property
     def _may_take_grant(self) -> bool:
-        # Every rank must end with the same quorum, since the quorum decides which group writes the
-        # last checkpoint. Once all ranks have left, the followers no longer listen, so a Grant
-        # would change the quorum on the leader alone.
+        # A Grant is the lighthouse's decision after a failure, and brings a new quorum. Once all
+        # scripts have ended, the followers no longer listen, so only the leader would enter that
+        # quorum. But all ranks must end with the same quorum, since it decides which group writes
+        # the last checkpoint.
         return super()._may_take_grant and not self.have_all_scripts_ended
 
     # ---- what this rank's training thread calls
@@ -201,6 +202,7 @@ class Leader(Replica):
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
         """Record this rank's ballot, and cast the group's vote if all ballots are in."""
         if self._ends_with_job:
+            # The other groups have finished the job, so this group leaves instead of voting.
             return None, self._end_with_job()
         if self.has_left or not self._may_vote():
             return None, []
@@ -213,6 +215,7 @@ class Leader(Replica):
     def begin_attempt(self) -> list[Effect]:
         """Tell the followers that the script begins an attempt."""
         self._attempts_begun += 1
+        # Forget why the group voted no in an earlier attempt.
         self.objection = ""
         return [Tell(Began(self._attempts_begun, self.attempt_id))]
 
@@ -226,13 +229,15 @@ class Leader(Replica):
         """Handle an event of the leader's own process, or a message of the lighthouse."""
         match event:
             case ReadyToJoin(start_step):
-                # Set the start step at once. The followers' start steps do not count.
+                # `start_step` is the step of this rank's newest checkpoint. Only the leader's value
+                # counts, so set it without waiting for the followers.
                 self._set_start_step(start_step)
             case Applied():
                 self._has_to_apply = False
                 return []
             case TrainAlone():
                 self._is_alone = True
+        # A RankEvent is an event that any rank may report. The leader's own is collected too.
         if isinstance(event, RankEvent):
             return self._record_report(LEADER_RANK, event, self._step_key, now)
         return super().receive(event, now)
@@ -250,6 +255,7 @@ class Leader(Replica):
             case RankFroze(round_):
                 self._vouching.froze(rank, round_)
             case RankDid(Compared() | CollectiveFailed() as event, key) if event.detail:
+                # `detail` is a text for people. Add which rank it comes from.
                 with_rank = msgspec.structs.replace(event, detail=f"rank {rank}: {event.detail}")
                 return self._record_report(rank, with_rank, key, now)
             case RankDid(event, key):
@@ -283,9 +289,11 @@ class Leader(Replica):
                 return quorum_id == self._quorum_id
             case UnitReduced(quorum_id, unit):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
-                # Once the group has left, the followers' scripts stop waiting for the unit. If the
-                # unit still counted, the leader's script would go on without them.
+                # A unit counts only while the group is in the job. After the group has left, the
+                # followers' scripts stop waiting for the unit, and the leader's script must not go
+                # on alone with the unit's results.
                 may_count = not self.is_frozen and not self.has_left
+                # `self.units` counts the attempt's complete units, and so is the next one's number.
                 return is_current and unit == self.units and may_count
             case Compared(quorum_id):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
@@ -297,7 +305,7 @@ class Leader(Replica):
     def _on_all_reported(
         self, event: RankEvent, reports: dict[int, Any], now: float
     ) -> list[Effect]:
-        """Act for the whole group, now that all ranks have reported. `event` is the last report."""
+        """Act for the whole group, now that all ranks have reported. `event` came last."""
         match event:
             case ReadyToJoin():
                 follower_addresses = (reports[rank].recovery for rank in range(1, self.group_size))
@@ -308,22 +316,23 @@ class Leader(Replica):
                 # Only the leader's report has `claims`: what each member says about its state.
                 return super().receive(reports[LEADER_RANK], now)
             case StateRecovered():
+                # `lineage` is None while the group has yet to recover.
                 if self.lineage is not None:
-                    # Only a group without a lineage recovers. Drop the report, or this rank would
-                    # be told to load fetched state over the state that it has.
+                    # The group has its state already, and must not apply a fetched one over it.
                     return []
-                # If replica.py accepts the event, it sets the lineage, and every rank must then
-                # load what it has fetched. The followers see the lineage in the next View.
+                # If replica.py accepts the event, it sets the lineage. That is the sign for every
+                # rank to apply what it has fetched. The followers get the lineage in the next View.
                 out = super().receive(event, now)
                 self._has_to_apply |= self.lineage is not None
                 # The heartbeat shows at once that the group's recovery has ended.
                 return [*out, *self._link.send(self.heartbeat(now))]
             case UnitReduced():
-                # An attempt may have several units of reductions, and each is reported separately.
+                # Make room for the reports of the attempt's next unit.
                 reports.clear()
                 return super().receive(event, now)
             case Compared():
                 worst = _worst_difference(reports)
+                # If this group's weights are right, replica.py goes on to decide the step as voted.
                 could_commit_step = worst.difference is Difference.NONE
                 if self.has_left and could_commit_step:
                     # The group has left the job, and its scripts no longer wait for this step.
@@ -397,15 +406,15 @@ class Leader(Replica):
         known_quorum = self._last_sent_view.quorum if self._last_sent_view is not None else None
         self._last_sent_view = view
         if view.quorum == known_quorum:
-            # The followers have the quorum of the last view already.
+            # The followers have this quorum from an earlier view. Leave it out to save space.
             view = msgspec.structs.replace(view, quorum=None)
         return [Tell(view)]
 
     def _view(self) -> View:
-        """Return the state that the followers copy."""
-        # A group without a lighthouse has its quorum and lineage from the start. But the lineage's
-        # step is right only once the leader's ReadyToJoin has named the newest checkpoint. Until
-        # then both are hidden, so that no follower begins at the wrong step.
+        """Return the fields of this machine that the followers copy."""
+        # A group without a lighthouse has its quorum and lineage from the start. But the step at
+        # which it begins is known only from the leader's ReadyToJoin. Until that event, the view
+        # hides the quorum and the lineage, so that no follower begins at the wrong step.
         is_hidden = self._is_alone and LEADER_RANK not in self._reports[ReadyToJoin]
         quorum = None if is_hidden else self.quorum
         return View(
