@@ -6,10 +6,11 @@ This serves `--replica-groups N` and `--replica-group-id`. automatic_groups.py s
 A node's *number* is its index among the job's nodes, from `--node-rank` or from the scheduler. Not
 every node has one. A *spare* is a node beyond those that the groups need.
 
-With replica groups, the options count these things:
+A group may span several nodes, and a node may take part in several groups. With replica groups, the
+options count these things:
 
     --nnodes               the nodes of one group
-    --replica-groups       the groups on this node
+    --replica-groups       the groups that this node takes part in
     --num-replica-groups   the groups of the whole job
 """
 
@@ -36,8 +37,8 @@ def group_ids(
     1. No other node can ever join. The groups are numbered from 0.
     2. Slurm has started exactly `--nnodes` nodes, and further groups are expected from other Slurm
        jobs. This node's groups are named after its Slurm job.
-    3. Slurm has started at most `--nnodes` nodes, and this node runs all groups of the job. The
-       groups are numbered from 0.
+    3. Slurm has started at most `--nnodes` nodes, and this node takes part in all groups of the
+       job. The groups are numbered from 0.
     4. This node has a number. The groups' numbers follow from it.
     5. Each group has one node. The groups are named after the host.
 
@@ -54,14 +55,15 @@ def group_ids(
         if _is_group_a_slurm_job(options, node, groups_on_node):
             # Case 2. If SLURM_JOB_ID is unset, the host's name serves instead.
             name = f"job-{node.slurm_job_id}" if node.slurm_job_id else hostname
-        elif _runs_all_groups_under_slurm(options, node, groups_on_node):
+        elif _is_in_all_groups_under_slurm(options, node, groups_on_node):
             # Case 3: `first_group` stays 0.
             pass
         elif node.number is not None and nodes_min == nodes_max:
             # Case 4. Suppose that each group spans 2 nodes, and each node takes part in 4 groups.
             # Then nodes 0 and 1 together run the groups 0 to 3, and nodes 2 and 3 run 4 to 7.
             first_group = node.number // nodes_max * groups_on_node
-            # Leftover nodes wrap around to group 0, and become spares of the existing groups.
+            # If the job has only these 8 groups, the nodes 4 and 5 wrap around to group 0. They
+            # become spares of the groups 0 to 3.
             if options.num_replica_groups:
                 first_group %= options.num_replica_groups
         elif nodes_max == 1:
@@ -93,18 +95,18 @@ def _is_group_a_slurm_job(options: ParsedOptions, node: NodePlacement, groups_on
     return has_nodes_of_one_group and _expects_other_groups(options, groups_on_node)
 
 
-def _runs_all_groups_under_slurm(
+def _is_in_all_groups_under_slurm(
     options: ParsedOptions, node: NodePlacement, groups_on_node: int
 ) -> bool:
-    """Return whether this node runs every group, and Slurm has started at most `--nnodes` nodes.
+    """Return whether this node is in every group, and Slurm has started at most `--nnodes` nodes.
 
     An example is a batch script that calls `everstep run --replica-groups 2` without `srun`. Its
     node has no number, but runs both groups of the job. So the groups can be called 0 and 1.
     """
     nodes_min, nodes_max = options.nnodes
     is_size_fixed = nodes_min == nodes_max
-    # Without `--num-replica-groups`, this node's groups are taken to be all that the job has.
-    # The exception is a single group on exactly `--nnodes` nodes, which case 2 has already taken.
+    # The caller has already handled the case in which further groups come from other Slurm jobs.
+    # So without `--num-replica-groups`, this node's groups are taken to be all that the job has.
     groups_in_job = options.num_replica_groups or groups_on_node
     # `nodes_started` is 0 if the number of nodes is unknown.
     return is_size_fixed and 0 < node.nodes_started <= nodes_max and groups_on_node >= groups_in_job
@@ -174,7 +176,7 @@ def may_change_group(options: ParsedOptions, node: NodePlacement, groups: tuple[
 def groups_to_choose_from(
     options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]
 ) -> int:
-    """Return the job's number of groups if this node may move to an empty group, or else 0.
+    """Return the number of groups that this node announces to the lighthouse, or 0 for none.
 
     Suppose that a job has two groups, and that two `srun` commands or two Kubernetes Jobs each
     start half of its nodes. Both number their nodes from 0. So all nodes pick group 0, and group 1
@@ -182,9 +184,9 @@ def groups_to_choose_from(
     groups that some node has picked. So each node tells the lighthouse how many groups the job has.
     A node moves only if `may_change_group` is true for it as well.
 
-    The result is 0 in these cases:
+    The result is the job's number of groups (`--num-replica-groups`), but 0 in these cases:
 
-    - The job's number of groups (`--num-replica-groups`) is not given.
+    - That option is not given.
     - The node has no number, or the user has chosen its number with `--node-rank`.
     - The nodes with lower numbers already fill all groups, so this node is meant to be a spare.
     - This node's `srun` has started enough nodes for all groups, so no second `srun` is expected.

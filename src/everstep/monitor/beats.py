@@ -16,8 +16,11 @@ are the *warm-up*, which the agent does not learn from.
 
 A signal handler that raises must not leave a heartbeat, or a section's start or end, half recorded.
 CPython runs signal handlers only at calls and in loops. These three operations therefore read the
-clock first, and then record the time by plain assignments, where no handler can run. Now and then
-they also report an interval to a Track, and a handler can run during that call.
+clock first, and then record the time by plain assignments, where no handler can run.
+
+Now and then these operations also call a Track, where a handler can run. That does no harm. A
+section's start makes the call before it marks the section as open. A section's end and a heartbeat
+make the call when their time is already in the page.
 """
 
 import functools
@@ -228,6 +231,7 @@ class Beats:
         """Leave the parent's page after a fork."""
         # Only the forking thread exists in the child. Another thread may have held the old lock.
         self._lock = threading.Lock()
+        # Drop the hook, so that the child's first heartbeat or section does not call `attach`.
         self._on_first_use = None
         self.words = page.blank()
 
@@ -236,7 +240,7 @@ class Beats:
     def observed(self) -> dict[str, Observed]:
         """Return the intervals seen so far, keyed by a section's name, HEARTBEAT or OUTSIDE.
 
-        An entry with a count of 0 has only warm-up intervals so far (track.py).
+        Warm-up intervals are not counted, so an entry may have a count of 0 (track.py).
         """
         tracks = [(HEARTBEAT, self._between_beats), (OUTSIDE, self._outside_sections)]
         tracks += [(row.name, row.track) for row in self._rows]
@@ -397,7 +401,7 @@ def attach() -> str:
     return _attach(os.getpid())
 
 
-# The cache is keyed by the pid, so that a forked child tries for itself.
+# The cache is keyed by the pid, so that a forked child does not inherit its parent's result.
 @functools.lru_cache(maxsize=1)
 def _attach(pid: int) -> str:
     paths = monitor_paths()

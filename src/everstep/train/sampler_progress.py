@@ -47,7 +47,7 @@ class SamplerProgress:
 
         self.stream = SampleStream()
         self._owed_samples = 0
-        # The members that made the last committed step. They keep their slots.
+        # The members that made the most recent committed step. They keep their slots in the next.
         self.contributors: list[str] = []
 
     def state_dict(self) -> dict[str, object]:
@@ -141,7 +141,7 @@ class SamplerProgress:
     def _extra_blocks(self, share: Share) -> int:
         """Return how many of the owed blocks the step at hand takes.
 
-        It is a multiple of a group's ranks, since all ranks of a group must draw equally often.
+        All ranks of a group must draw equally often, so the result is a multiple of `share.total`.
         """
         if not self._owed_samples:
             return 0
@@ -156,10 +156,15 @@ class SamplerProgress:
 
     # ---- what the members have drawn
     #
-    # `contributions` says what one rank of each group has drawn. A contribution's `slots` is 0 if
-    # that rank has drawn nothing. In the usual step, all slots are filled in order and all members
-    # have drawn equally often. Then `contributions.common` returns one contribution that stands for
-    # all. Otherwise it returns None.
+    # `contributions` has a Contribution from one rank of each group, with these fields:
+    #
+    #     slot    the rank's own slot
+    #     slots   the number of slots in the whole step, or 0 if the rank has drawn nothing
+    #     draws   the number of blocks that the rank has drawn
+    #
+    # In the usual step, all slots are filled in order and all members have drawn equally often.
+    # Then `contributions.common` returns one contribution that stands for all. In any other step it
+    # returns None.
 
     def blocks_of(self, contributions: Contributions, share: Share) -> Iterable[int]:
         """Return the numbers of all blocks that any rank has trained on in this step.
@@ -184,15 +189,16 @@ class SamplerProgress:
         drawing = [drawn for drawn in contributions.values() if drawn.slots]
         if not drawing:
             return 0
-        slots = drawing[0].slots
+        slot_count = drawing[0].slots
         filled = {slot for drawn in drawing for slot in _slots_of_group(drawn, share)}
-        blocks = self.step_blocks(slots, share)
-        unfilled = (slot for slot in range(slots) if slot not in filled)
-        return sum(blocks_for_slot(slot, slots, blocks) for slot in unfilled)
+        blocks = self.step_blocks(slot_count, share)
+        unfilled = (slot for slot in range(slot_count) if slot not in filled)
+        return sum(blocks_for_slot(slot, slot_count, blocks) for slot in unfilled)
 
     def commit(self, numbers: Sequence[int], contributions: Contributions, share: Share) -> None:
         """Move on past a committed step. `numbers` are its blocks, as `blocks_of` returns them."""
-        # The step's size depends on `stream`, so the owed samples are updated first.
+        # The owed samples are updated first, because that needs the step's size. Once `stream` has
+        # moved on, `_extra_blocks` answers for the next step.
         if numbers and self.global_batch_size is not None:
             # The step owes the blocks that it lacked, and has paid back its extra blocks.
             change = self.missing_blocks(contributions, share) - self._extra_blocks(share)
@@ -209,8 +215,11 @@ def blocks_for_slot(slot: int, slots: int, step_blocks: int) -> int:
 def block_number(draw: int, slot: int, slots: int, step_blocks: int) -> int:
     """Return the number of the block that the rank in `slot` gets in this draw.
 
-    With 8 blocks a step and 3 slots, slot 1 gets the blocks 1, 4 and 7 in its draws 0 to 2. Its
-    draw 3 is the first of the next step, and gets block 8 + 1.
+    Draws and blocks are both numbered from 0 at the step at hand. The numbers run on into later
+    steps, since a DataLoader fetches ahead.
+
+    Suppose that a step has 8 blocks and 3 slots. Slot 1 gets the blocks 1, 4 and 7 in its draws 0
+    to 2. The next step begins at block 8, so the slot's draw 3 gets block 9.
     """
     step, draw_in_step = divmod(draw, blocks_for_slot(slot, slots, step_blocks))
     return step * step_blocks + draw_in_step * slots + slot
@@ -219,7 +228,9 @@ def block_number(draw: int, slot: int, slots: int, step_blocks: int) -> int:
 def _slots_of_group(drawn: Contribution, share: Share) -> range:
     """Return the slots of all ranks in the group that `drawn` comes from.
 
-    `share` is this rank's, and the rank that has sent `drawn` has the same share in its own group.
+    A rank gets contributions only from the ranks that have the same share in their groups. So
+    `share` describes both this rank and the sender of `drawn`.
+
     A group's slots are consecutive: if share 1 of 4 has slot 9, the group has the slots 8 to 11.
     """
     first_slot = drawn.slot - share.number

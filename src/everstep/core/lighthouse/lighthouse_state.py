@@ -2,7 +2,8 @@
 
 All parts of the lighthouse's state machine share one JobState, which also holds the job's settings
 (job_config.py) and its processes (roster.py). `JobState.persist` builds the job's *record*, which
-is the part of the JobState that the journal stores.
+is the part of the JobState that the journal stores. A record has an id, which stays the same over
+all its updates. If the journal is lost, the job begins a new record with another id.
 
 Where a group "holds state", that means the training state: the weights and all that goes with them.
 A *branch* is the sequence of quorums that one training state has gone through (core/branches.py).
@@ -75,9 +76,10 @@ class Stranger(msgspec.Struct, frozen=True):
 
 
 class Missed(msgspec.Struct, frozen=True):
-    """A group that may hold state outside of the current quorum, on `branch` if that is known."""
+    """A group that may hold state outside of the current quorum."""
 
     since: float
+    # The branch that led to the group's state, or None if that is unknown.
     branch: Branch | None
 
 
@@ -101,8 +103,8 @@ class JobState:
                    restarted group that waits as a joiner is also `gone`.
     """
 
-    # When this lighthouse began, its record had no quorum, although some group might hold state.
-    # That happens after a damaged journal, for example. `begin` sets this.
+    # Whether this lighthouse began without a quorum in its record, although some group might hold
+    # state. That happens after a damaged journal, for example. `begin` sets this.
     has_lost_quorums = False
     # The groups that are alive are expected to connect by this time. `begin` sets this too.
     returns_due_at = 0.0
@@ -141,7 +143,7 @@ class JobState:
         self.lighthouse = record.lighthouse
         self.epoch = record.epoch + 1
         self.seq = 0
-        # The highest quorum id ever issued. Exception: `adopt_branch` sets it to an unused id.
+        # The highest quorum id issued so far, or a still higher one just after `adopt_branch`.
         self.newest = record.newest
         # The highest quorum id that the lighthouse has read, in the journal or in a Hello. A Hello
         # with a higher id may show that the record is outdated (old_record.py).
@@ -156,7 +158,7 @@ class JobState:
         # Whether the current quorum is the first of its history.
         self.is_founding = record.is_founding
         self.ended = record.ended  # every member has left on purpose
-        # The operator has given up the members' state, and no new history has begun yet.
+        # Whether the operator has given up the members' state, and no new history has begun yet.
         self.is_state_given_up = record.gives_up
         # The members that have not connected since this lighthouse began, each with its deadline.
         self.return_deadlines: dict[MemberId, float] = {}
@@ -167,12 +169,12 @@ class JobState:
             self._skip_ids_that_may_be_used(record)
         self._last_incarnation = self.incarnation_limit  # any up to the limit may be in use
         if self.ended:
-            # An ended job's training state is obsolete. A record that an earlier release has
-            # written does not say so, and therefore the state is marked here.
+            # An ended job's training state is obsolete. The record normally lists its branch as
+            # obsolete already, but not if an earlier release has written the record.
             self.mark_obsolete(self.issued)
         self.round: OpenRound | None = None
         self.paths = BrokenPaths(config.path_pause_s)
-        self.ending = Ending(record.failed)
+        self.ending = Ending(record.failed)  # stops restarted groups at the job's end
         self.suspects: dict[MemberId, Cause] = {}
         # For each replica_id, this is the highest incarnation that was evicted.
         self.evicted: dict[str, int] = {}
@@ -187,7 +189,7 @@ class JobState:
         self.left_out: dict[MemberId, Cause] = {}
         # A phrase for logs about the latest Grant: "others went on after 40 ms, 0 steps lost".
         self.how_others_went_on = ""
-        self.failures = 0
+        self.failures = 0  # a count for the job's status
         # The cache of `known_members`. Its key is the ids of the current quorum and the proposals.
         self._cache_key: tuple[QuorumId | None, ...] = (None,)
         self._cached_members: dict[MemberId, Member] = {}
@@ -197,9 +199,9 @@ class JobState:
         """Skip the epochs and incarnations that may have been issued since this record was written.
 
         The record may be an old copy that somebody has restored, and nobody knows how many ids were
-        issued after it. The clock gives a safe bound: `ids_above` is the number of seconds since a
-        fixed date, which grows faster than the epochs do. The bound for incarnations allows for
-        INCARNATIONS_RESERVED of them in each second.
+        issued after it. The clock gives a safe bound. `ids_above` is the number of seconds since a
+        fixed date. A job uses less than one epoch a second, so all earlier epochs are at most that
+        number. Likewise, a job uses fewer than INCARNATIONS_RESERVED incarnations a second.
         """
         ids_above = self.config.ids_above
         self.epoch = max(self.epoch, ids_above + 1)
@@ -376,14 +378,15 @@ class JobState:
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # Go on from the branch's ids, in a new epoch. `begin_epoch` records the ids between
-        # `self.newest` and the new epoch as a gap, so `self.newest` must be the branch's for now.
+        # Take over the branch's ids, and then go on in a new epoch. `begin_epoch` notes the ids
+        # between the branch's newest one and the new epoch as a gap.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
-        # A process of another branch may still say Hello, with an id that lies in the gap. That id
-        # must not make the record look outdated (old_record.py). So raise both fields above all ids
-        # of earlier epochs. The next id to be issued has seq 1, and is higher still.
+        # A process of another branch may still say Hello, with an id that lies in the gap. If that
+        # id were the highest that the lighthouse knows, old_record.py could take the record for
+        # outdated. To prevent this, move on to (epoch, 0), which is above the whole gap. No quorum
+        # ever has that id, since `seq` counts from 1.
         self.newest = QuorumId(self.epoch, 0)
         self.highest_id_seen = self.newest
         self.ended = False
@@ -393,7 +396,7 @@ class JobState:
         self.stuck.clear()
         hellos = [stranger.hello for stranger in self.strangers.values()]
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
-        # A group stays in `missed` only if its state is known to lie outside the adopted branch.
+        # Stop missing the groups whose state is on the adopted branch, or whose branch is unknown.
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
             missed_branch = stranger.branch if stranger is not None else missed.branch

@@ -1,7 +1,8 @@
 """Builds the texts that say which groups a job waits for, since when, and how to end the wait.
 
-A group is *missed* if it may hold the job's state but is not connected. The groups' logs,
-`everstep status`, `everstep why` and the web page all show the sentences that are built here.
+A group is *missed* if it may hold the job's state, but is not connected or seems to have failed.
+The groups' logs, `everstep status`, `everstep why` and the web page all show the sentences that are
+built here.
 
 In the prose, "state" is the training state, such as the weights. The argument `state` is a
 JobState: what the lighthouse knows of the job.
@@ -32,10 +33,10 @@ class Rival(msgspec.Struct, frozen=True):
 def awaited_groups(state: JobState, now: float) -> dict[str, float]:
     """Return the missed groups that the job waits for, and when each of them went missing."""
     if state.current is None:
-        # There is no quorum. Begin with `state.missed`, which lists the groups that may hold state.
-        # That list also has the strangers: groups that have said Hello with state, and were told to
-        # wait. A living stranger keeps repeating its Hello, so only a silent one is really missed.
+        # There is no quorum. The job waits for the groups in `state.missed`, which may hold state.
         missed = {name: entry.since for name, entry in state.missed.items()}
+        # A stranger is a group that has said Hello with state, and was told to wait. It is here as
+        # long as it keeps repeating its Hello. It is missed once it falls silent.
         for name, stranger in state.strangers.items():
             if stranger.is_here(now):
                 missed.pop(name, None)
@@ -55,24 +56,25 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
             continue
         if _has_newer_joiner(state, member):
             continue
-        # `unanswered` lists the members whose answers the round still waits for. A member is
-        # normally taken off that list when it becomes a suspect.
+        # `unanswered` lists the members whose answers the round still waits for. A round normally
+        # stops waiting for a *suspect*, which is a member that seems to have failed.
         is_answer_needed = member in state.round.unanswered
         # Skip a member from which the job needs nothing: another member has the state, and the
         # round can be decided without this one.
         if has_holder_answered and not is_answer_needed:
             continue
-        # A member has a return deadline until it first connects to this lighthouse.
+        # The job needs this member, for its answer or for its state. It is missed in two cases:
+        # 1. It has never connected to this lighthouse, and so still has a return deadline.
+        # 2. It is a suspect, and the round has all the answers that it waits for. Before that, an
+        #    answer may yet come from a member with the state, and let the job go on.
         has_never_connected = member in state.return_deadlines
         is_suspect = cause is not None
-        # A suspect counts as missed only once the round has all the answers that it waits for.
-        # Until then, another member's answer may still let the job go on without the suspect.
         are_all_answers_in = not state.round.unanswered
         if has_never_connected or (is_suspect and are_all_answers_in):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
-            # The member is missed since it fell silent, or at the latest since the round opened.
-            # A suspect whose training hangs never falls silent: it still sends heartbeats.
+            # Usually the member is missed since it fell silent. But a suspect whose training hangs
+            # still sends heartbeats. Such a suspect is missed since the round opened.
             missed[member.replica_id] = min(heard_at, state.round.opened_at)
     return missed
 
@@ -81,12 +83,11 @@ def _has_newer_joiner(state: JobState, member: MemberId) -> bool:
     """Return whether a newer process of the member's group waits to join.
 
     Such a joiner is proof that the old member is dead (founding.py), so the group is not missed.
-
-    Exception: a newer process that falls silent is removed from `state.joiners`, even if it stays
-    connected. The job then waits for the old member again, and this function returns False.
     """
-    if not state.roster.is_replaced(member):
+    is_newer_process_connected = state.roster.is_replaced(member)
+    if not is_newer_process_connected:
         return False
+    # Being connected is not enough: a process that falls silent is removed from `state.joiners`.
     return state.roster.groups[member.replica_id].member in state.joiners
 
 
@@ -102,9 +103,9 @@ def has_just_begun(state: JobState, now: float) -> bool:
             # The lighthouse cannot tell which groups hold the state, as after a damaged journal. So
             # it waits even if no group is missed by name.
             return True
-        # Groups have to find this lighthouse only if an earlier lighthouse has served the job.
-        # Normally the epoch shows that: it begins at 1, and each restart raises it. If the journal
-        # is lost, the only sign is that groups arrive with state, as strangers.
+        # Groups have to find this lighthouse only if it succeeds an earlier one. The job's first
+        # lighthouse has the epoch 1, and a successor normally has a higher epoch. If the journal is
+        # lost, the only sign of a successor is that groups arrive with state, as strangers.
         is_successor = state.epoch > 1 or bool(state.strangers)
         return is_successor and bool(awaited_groups(state, now))
     # There is a quorum. A member has a return deadline until it connects to this lighthouse.
@@ -171,9 +172,9 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
 
 def _describe_rival(config: JobConfig, rival: Rival) -> str:
     """Return who holds this state, how far it is, and the command that keeps it."""
-    # If a member of the quorum and a stranger have the same name, `everstep keep NAME` picks the
-    # stranger's state. So rivals.py omits such names when it lists the holders of the quorum's
-    # state. If no name is left, there is no command that keeps the quorum's state.
+    # `rival.groups` is empty in one rare case: the quorum holds this state, and for each holder
+    # there is a stranger of the same name. `everstep keep NAME` would pick the stranger's state, so
+    # rivals.py has left those names out. No command can then keep the quorum's state.
     if not rival.groups:
         return f"the state of other processes with the same names has reached step {rival.step:,}"
     noun = "groups" if len(rival.groups) > 1 else "group"

@@ -1,9 +1,12 @@
 """Lets a rendezvous go on after a restart of the lighthouse, from what its nodes report.
 
-A rendezvous writes nothing to disk. Instead each node reports its last *round*, the agreement on
-ranks and a store, in the NodeHello with which it reconnects. A round that is still running is
-*restored*: it is COMPLETE at once, and gains its nodes one by one as they come back. If the round
-is over, its nodes only keep their ranks for the next one.
+A *round* is an agreement of nodes on their ranks and a store. Its stage is FORMING while nodes
+gather, and COMPLETE while their workers run (current_round.py).
+
+A rendezvous writes nothing to disk. Instead each node reports its most recent round, called `last`,
+in the NodeHello with which it reconnects. A round that is still running is *restored*: it is
+COMPLETE at once, and gains its nodes one by one as they come back. If the reported round is over,
+its nodes only keep their ranks for the next one.
 
 A `life` is an id that changes when the lighthouse restarts. A round's `life` tells in which run of
 the lighthouse it was formed.
@@ -56,6 +59,8 @@ class Restoration:
         self._config = config
         self._round = round_
         self._rounds = rounds
+        # The barrier gathers the nodes for the next round. Its `previous_ranks` holds their ranks
+        # in the round before.
         self._barrier = rounds.barrier
         # The number and size of the newest round that a node has reported from before a restart of
         # the lighthouse. They are 0 if there is none.
@@ -77,7 +82,8 @@ class Restoration:
                 self._remember_rank(node, last)
             return []
         if self._round.has(node.spec.node_id, last.round):
-            # Only the node's link had failed, and the node is still in its round.
+            # Only the node's link had failed, and the node is still in its round. It may have
+            # missed the news that other nodes wait for the next round.
             return self._rounds.resend_waiting(node)
         if awaits_returns:
             return self._rejoin(node, last)
@@ -87,18 +93,20 @@ class Restoration:
     @property
     def are_all_back(self) -> bool:
         """Whether all nodes of the last round before the lighthouse's restart have reconnected."""
-        is_complete = self._round.stage is Stage.COMPLETE
-        back = self._round.ranks if is_complete else self._barrier.previous_ranks
+        # A node that is back is either in the restored round, or has its old rank in the barrier.
+        is_restored = self._round.stage is Stage.COMPLETE
+        back = self._round.ranks if is_restored else self._barrier.previous_ranks
         return self._pre_restart_size > 0 and len(back) == self._pre_restart_size
 
     def _rejoin(self, node: Node, last: RoundInfo) -> list[Effect]:
         """Put a node back into the round that it claims to be in, or tell it that it is out."""
         out: list[Effect] = []
         is_from_before_restart = last.round.life != self._config.life
-        # A node may report a round that is over: another node has asked for the next one, or has
-        # reported a later one. Such a round must not be restored.
+        # Restore the reported round if it may still be running. The rounds with numbers up to
+        # `highest_ended_number` are over, for example because a node has asked for the next one.
         if is_from_before_restart and last.round.n > self._rounds.highest_ended_number:
             out += self._restore(last)
+        # The node has a place if the current round is the reported one, and its old rank is free.
         if not self._round.has_place_for(last):
             self._remember_rank(node, last)
             return out + send_to(node, RoundDissolved(last.round, _WENT_ON_WITHOUT))
@@ -119,8 +127,8 @@ class Restoration:
         The restored round starts empty, and `_rejoin` adds its nodes.
         """
         out: list[Effect] = []
-        complete = self._round.id if self._round.stage is Stage.COMPLETE else None
-        if complete is not None and complete.n < last.round.n:
+        complete_id = self._round.id if self._round.stage is Stage.COMPLETE else None
+        if complete_id is not None and complete_id.n < last.round.n:
             # This sets the stage back to FORMING.
             out += self._rounds.dissolve("a node has come back from a later round")
         if self._round.stage is Stage.FORMING:
@@ -132,17 +140,19 @@ class Restoration:
     def _remember_rank(self, node: Node, last: RoundInfo) -> None:
         """Note the rank that a node had before the restart, so that it keeps it in the next round.
 
-        This is for a node whose round `last` is over, and so is not restored.
+        This is for a node whose round `last` is over. The rank is noted only while the next round
+        is FORMING, and only if no node has reported a newer round from before the restart.
         """
         if self._round.stage is not Stage.FORMING or last.round.life == self._config.life:
             return
         if last.round.n > self._pre_restart_number:
             # This node knows a newer round, so forget the ranks that were noted for an older one.
-            self._barrier.reopen({})
+            self._barrier.reopen(previous_ranks={})
             self._pre_restart_number = last.round.n
             self._pre_restart_size = last.size
         if last.round.n == self._pre_restart_number:
             self._barrier.previous_ranks[node.spec.node_id] = last.rank
             if node.spec.node_id not in self._barrier.arrived:
-                # Expect the node back.
+                # The node has reconnected, but has not asked for the next round yet. The barrier
+                # calls such a node absent, and waits for its request.
                 self._barrier.absent.add(node.spec.node_id)
