@@ -104,15 +104,17 @@ class UnevenPasses:
         # commits, and joiners take it over with the state.
         self.are_announced = False
         # Two numbers: how many members the history's first step had, and their highest incarnation.
-        # The list is empty before that step. Joiners take it over with the state.
+        # Only `may_be_uneven` needs them. Joiners take them over with the state.
         self.first_members: list[int] = []
         self._step = _Step()
 
     def may_be_uneven(self, members: Collection[MemberId]) -> bool:
         """Return whether the groups may make different numbers of passes from now on.
 
-        The Engine asks this after a commit, and passes the step's members. The answer has no effect
-        on the announcements. It is True if both of these hold:
+        The Engine asks this to know when to turn off a feature that needs equal numbers of passes
+        (`Engine._note_commit`). `members` are those of the step that has just committed.
+
+        The answer is True if both of these hold:
 
         - Some step has had several passes of one module.
         - A group has come or gone since the history's first step, so the groups may no longer
@@ -121,7 +123,8 @@ class UnevenPasses:
         The history's first call sets `first_members`, and later calls compare with it. Every member
         holds the same `first_members`, and so gets the same answer.
         """
-        # A group that leaves lowers the count, and one that starts later has a higher incarnation.
+        # These two numbers show whether a group has come or gone. A group that leaves lowers the
+        # count of members. A group that starts later raises the highest incarnation.
         count_and_newest = [
             len(members),
             max((member.incarnation for member in members), default=0),
@@ -133,7 +136,7 @@ class UnevenPasses:
         """Announce the pass before its first bucket is reduced."""
         if self.are_announced and not self._step.is_closed:
             self._step.own_passes += 1
-            # Any count will do here. The counts are compared only once all members are in `close`.
+            # The 0 is a placeholder. A member announces its real count of passes only in `close`.
             numbers = self._announcement(own_passes=0)
             numbers[_MODULE] = self._modules().index(module) + 1
             self._announce(numbers, waits=False)
@@ -141,9 +144,10 @@ class UnevenPasses:
     def close(self, *, holds_state: bool) -> None:
         """Take part in the passes that other members still make. Call this before the vote.
 
-        This member keeps announcing that it has made its last pass. Each such announcement is
-        reduced with another member's next one. If the maximum names a module, somebody makes one
-        more pass of it, and this member fills in. If the maximum is 0, all have made their last.
+        This member announces that it has made its last pass, with a 0 at the index `_MODULE`. A
+        member that makes one more pass announces the module's number there. So if the maximum is a
+        module's number, this member fills in for that pass, and then announces again. If the
+        maximum is 0, all members have made their last pass.
         """
         step = self._step
         if not self.are_announced or step.is_closed:
@@ -185,7 +189,10 @@ class UnevenPasses:
         self._make_pass(module, weight=0)
 
     def _take_over_gradients(self, index: int, *, is_source: bool) -> None:
-        """Give all members this module's gradients from the members for which `is_source` holds."""
+        """Replace this module's gradients, on every member, by those of the *sources*.
+
+        The sources are the members that have made the most passes.
+        """
         module = self._modules()[index]
         if index in self._step.own_gradients:
             own = self._step.own_gradients[index]

@@ -196,7 +196,8 @@ class LighthouseMachine:
             out += self._rounds.give_up_waiting(now)
         if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
             self._advice_withheld_until = None
-            # If a round is open, `try_grant` tells the members again why it waits, now with advice.
+            # The advice may be given from now on. If an open round has told the members why it
+            # waits, but without the advice, `try_grant` tells them again, with the advice.
             if self._is_advice_withheld:
                 out += self._rounds.try_grant(now)
         propose_at = self._proposer.next_deadline()
@@ -312,7 +313,8 @@ class LighthouseMachine:
         peer.heartbeat = beat
         peer.is_away = beat.is_away
         self._books.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
-        # If the member has got the state since its last Hello or Ready, only a heartbeat tells us.
+        # A Hello or a Ready says whether the member holds the training state. If the member gets
+        # that state afterwards, the lighthouse learns of it only from a heartbeat.
         if beat.step > 0 and not beat.is_partial:
             peer.holds_state = True
         if has_become_ready and peer.member in self._joiners:
@@ -332,10 +334,13 @@ class LighthouseMachine:
         """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
         state = self._state
         quorum_id = message.quorum_id
+        # Rarely, the members adopt a *lost* proposal: an earlier lighthouse has sent it to them,
+        # and the journal has since lost it. What happens then depends on the proposal:
+        # - It has joiners. The members wait for the joiners, but this lighthouse does not know whom
+        #   to let in. It opens a round to end that wait.
+        # - It only removes leavers. The members train on, and no round is needed. A round would
+        #   even be risky: a leaver's outdated answer could cost the others their training state.
         if message.has_joiners and self._is_lost_proposal(quorum_id) and state.round is None:
-            # An earlier lighthouse proposed this quorum, and the journal then lost the proposal.
-            # The members now wait for the quorum's joiners, but this lighthouse does not know whom
-            # to send in. A round ends that wait.
             why = f"quorum {quorum_id} was adopted, whose proposal the journal has lost"
             return self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         out: list[Effect] = []
@@ -344,6 +349,7 @@ class LighthouseMachine:
             return out
         assert state.current is not None
         if state.round is not None:
+            # The open round began in the previous quorum. It must now cover the new members too.
             return out + self._rounds.restate_round(now)
         # A joiner may have failed before the adoption, when it was no member and so caused no
         # round. Now that joiner is a member, and without a round the others would wait for it.
@@ -358,9 +364,6 @@ class LighthouseMachine:
 
         The members can still adopt such a proposal, since they keep their proposals when another
         lighthouse takes the job over (strangers_quorum.py).
-
-        If the proposal only removes leavers, the members train on, and the caller must open no
-        round. A leaver's outdated answer to that round could cost the others their training state.
         """
         current = self._state.current
         is_newer = current is not None and quorum_id > current.id
@@ -372,7 +375,7 @@ class LighthouseMachine:
         if not state.is_current(peer.member):
             return []
         # With `steps_aside`, no collective has failed: a partial member wants to leave the quorum.
-        # It will answer the round without state, and so the Grant leaves it out.
+        # In the round it will answer that it holds no training state, so the Grant leaves it out.
         if message.steps_aside and state.round is None:
             return self._rounds.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)
         if message.peer is not None:
@@ -437,6 +440,7 @@ class LighthouseMachine:
             out.append(left)
         if peer.member not in state.known_members:
             return out + self._proposer.propose(now)
+        # "Gone" means that the group holds no training state any more.
         state.note_gone(peer.member.replica_id)
         state.departed[peer.member] = message.had_state
         # Wait `leave_grace_s` before opening a round for this member: if the training has ended,
@@ -446,6 +450,7 @@ class LighthouseMachine:
             peer.member, f"left: {message.reason}", now + self._config.leave_grace_s
         )
         if state.round is not None:
+            # Exception: an open round must not wait for this member, so its deadline is now.
             self._detector.confirm(peer.member, now)
         return out
 
