@@ -1,12 +1,13 @@
 """Lets each sampler or loader of a script (each *source*) learn what all members have drawn.
 
-Members report their samples in the *step header* (header.py), a small matrix that is reduced in
-every step. Each member fills one row of it, a `Contribution`. That is enough for one source. With
-several sources, each gets a header of its own, and one extra reduction carries all these headers.
+Members report their samples in a *step header* (header.py), a small matrix that is reduced with the
+gradients of each backward pass. Each member fills one row of it, a `Contribution`. That is enough
+for one source. With several sources, each source also gets a header of its own, a *source header*.
+One extra reduction carries all the source headers.
 
-That reduction is in the same unit as the step header and the gradients. After a failure, a unit is
-either kept or reduced again as a whole (journal.py). So a source counts a batch as used exactly if
-the batch's gradients count.
+The extra reduction is in the same unit as the step header and the gradients. After a failure, a
+unit is either kept or reduced again as a whole (journal.py). So a source counts a batch as used
+exactly if the batch's gradients count.
 """
 
 import collections
@@ -92,11 +93,12 @@ class SampleSources:
         self._sources: dict[str, Samples] = {}
         # The number of sources that were made without a name, for each kind, such as "sampler".
         self._unnamed: collections.Counter[str] = collections.Counter()
-        # The `weight` of the last row that `contribution` has combined. A weight says how many
-        # batches are summed in the member's gradients. With 0, the gradients do not count.
-        self._last_weight = 1
-        # The sources' headers in the step at hand. There is one entry for each step header, so a
-        # step with several backward passes has several. With a single source the list stays empty.
+        # With several sources, the `weight` that `contribution()` has returned most recently. A
+        # weight is the number of batches summed in this rank's gradients. With 0, the gradients do
+        # not count.
+        self._latest_weight = 1
+        # The source headers of the step at hand. Each call of `contribution()` appends an entry,
+        # usually once per backward pass. With a single source the list stays empty.
         self._headers: list[SourceHeaders] = []
 
     def name_for(self, kind: str) -> str:
@@ -107,7 +109,7 @@ class SampleSources:
 
     def add(self, name: str, source: Samples) -> None:
         """Add a source. It replaces an earlier one of the same name."""
-        # They are sorted by name, so that all members list the sources' headers in the same order.
+        # They are sorted by name, so that all members list the source headers in the same order.
         sources = {**self._sources, name: source}
         self._sources = dict(sorted(sources.items()))
 
@@ -124,7 +126,7 @@ class SampleSources:
         return any(source.has_drawn for source in self._sources.values())
 
     def contribution(self, *, is_of_backward: bool) -> tuple[Contribution, SourceHeaders | None]:
-        """Return this rank's row of the step header, and the sources' own headers.
+        """Return this rank's row of the step header, and the source headers.
 
         The caller must reduce both together. With fewer than two sources, the second value is None.
         """
@@ -136,18 +138,18 @@ class SampleSources:
         # for a source that has not drawn.
         drawing = [contribution for contribution in by_source.values() if contribution.slots]
         if drawing:
-            self._last_weight = max(row.weight for row in drawing)
+            self._latest_weight = max(row.weight for row in drawing)
         else:
-            # The script is using its last batches again, as in a second optimizer's step. This
-            # step has no new batches to count, so its gradients get the default weight of 1. But a
-            # weight of 0 stays: batches that did not count before do not count now.
-            self._last_weight = min(self._last_weight, 1)
+            # The script is using its previous batches again, as in a second optimizer's step. There
+            # are no new batches to count, so the gradients get the default weight of 1. The
+            # exception is a previous weight of 0, which stays 0.
+            self._latest_weight = min(self._latest_weight, 1)
         # The step header gets one row that combines all sources. Its `digest` makes the lineage
         # depend on the samples. Its `draws` lets the ranks of a group check that they drew alike.
         combined = Contribution(
             digest=functools.reduce(operator.xor, (row.digest for row in drawing), 0),
             draws=sum(row.draws for row in drawing),
-            weight=self._last_weight,
+            weight=self._latest_weight,
         )
         return combined, self._headers[-1]
 
@@ -166,7 +168,7 @@ class SampleSources:
     def step_decided(self, decision: StepResult, *, is_skipped: bool) -> None:
         """Tell each source the result, unless the script has skipped the update.
 
-        A GradScaler skips updates, for example. Such a step's batches count as part of the next.
+        A GradScaler skips updates, for example. The batches then count toward the next step.
         """
         if not is_skipped:
             for name, source in self._sources.items():
@@ -174,16 +176,16 @@ class SampleSources:
         self._headers.clear()
 
     def _decision_for(self, name: str, decision: StepResult) -> StepResult:
-        """Return the decision with what the members have drawn from this source."""
+        """Return the decision for the source `name`, with only that source's `contributions`."""
         if not self._headers or not decision.committed:
             return decision
         drawn = self._drawn_from(name, decision.contributions)
         return dataclasses.replace(decision, contributions=drawn)
 
     def _drawn_from(self, name: str, of_step: Contributions) -> Contributions:
-        """Return what the members have drawn from this source.
+        """Return what the members have drawn from the source `name`.
 
-        If the sources have no headers of their own, that is `of_step`, the step header's content.
+        `of_step` is the step header's content. It is the answer if there is only a single source.
         """
         if not self._headers:
             return of_step

@@ -14,9 +14,10 @@ from everstep.core.hangs.stacks import own_line
 class Position(NamedTuple):
     """The place in the code where the main thread is."""
 
-    # This is its stack, in faulthandler's format.
+    # The thread's whole stack, in faulthandler's format.
     stack: str
-    # This names the script's own line for a message, such as " at train.py:48". It may be empty.
+    # The innermost line outside of libraries, worded for a message: " at train.py:48". It is "" if
+    # the whole stack is in libraries.
     at_line: str
 
 
@@ -51,7 +52,11 @@ def position_of(calls: list[StackEntry]) -> Position:
 
 
 def is_importing(below: CodeType) -> bool:
-    """Return whether this thread is in an import that began within a call of the code `below`."""
+    """Return whether the calling thread is in the middle of an import.
+
+    The argument `below` is the code of a function on the stack. Only an import that began inside
+    that function counts.
+    """
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code is not below:
         if frame.f_code.co_filename == "<frozen importlib._bootstrap>":

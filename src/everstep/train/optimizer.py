@@ -101,7 +101,8 @@ class Optimizer(torch.optim.Optimizer):
         self._mismatched_job_kind = ""
         self._edited_settings = EditedSettings()
         self._tensor_settings = TensorSettings(optimizer.param_groups)
-        # A parameter is *fed* if the script sets its gradient, as for float32 master weights.
+        # A parameter is *fed* if its gradient comes from the script instead of from autograd, as
+        # for float32 master weights. `_fed` finds such parameters by watching the backward passes.
         self._fed = FedParameters()
         self._watch_unaveraged()
         engine.modules.add_optimizer(name, optimizer)
@@ -175,17 +176,16 @@ class Optimizer(torch.optim.Optimizer):
         # average the gradients itself, and is checked in every step.
         wrapped_count = self._engine.modules.wrapped_so_far
         if wrapped_count == 0 or wrapped_count != self._modules_at_last_check:
-            # `_fed` has watched which parameters autograd reaches. Stop that, and get the ids of
-            # the other parameters. If one of those has a gradient, the script has set it.
-            set_by_script = self._fed.stop_and_find()
-            # Those parameters are exempt: the script is assumed to derive their gradients from the
-            # averaged ones of a wrapped module. Without a wrapped module, nothing is exempt.
-            exempt: set[int] = set() if wrapped_count == 0 else set_by_script
+            # Fed parameters, such as master weights, are exempt from the check. The script is
+            # assumed to derive their gradients from the averaged gradients of a wrapped module.
+            fed_ids = self._fed.stop_and_find()
+            # The exception is a script without a wrapped module: all its parameters are checked.
+            exempt: set[int] = set() if wrapped_count == 0 else fed_ids
             self._engine.check_averaged(it for it in self._parameters() if id(it) not in exempt)
             self._modules_at_last_check = wrapped_count
 
     def _watch_unaveraged(self) -> None:
-        """Watch the parameters outside of wrapped modules, to see which `.grad` the script sets."""
+        """Watch the parameters outside of wrapped modules, to find out which of them are fed."""
         self._fed.watch(
             it for it in self._parameters() if not self._engine.modules.has_parameter(it)
         )
@@ -211,7 +211,8 @@ class Optimizer(torch.optim.Optimizer):
     def _check_schedulers(self) -> None:
         """Raise ConfigError if both the script and this optimizer step the schedulers."""
         counts = self._scheduler_counts()
-        # If the script has called `scheduler.step()` since the latest commit, each count is 1 more.
+        # If the script has called `scheduler.step()` since the latest commit, each scheduler's
+        # `last_epoch` has risen by 1.
         counts_if_stepped = [count + 1 for count in self._scheduler_counts_at_commit]
         if counts and counts == counts_if_stepped:
             self._double_steps_in_a_row += 1
@@ -262,6 +263,7 @@ class Optimizer(torch.optim.Optimizer):
         }
         if unregistered := self._unregistered_parameters():
             state["parameters"] = unregistered
+        # List the settings that are still the script's own tensors, as in `lr=torch.tensor(0.1)`.
         if in_use := self._tensor_settings.in_use(self.param_groups):
             state["tensor_settings"] = in_use
         return state

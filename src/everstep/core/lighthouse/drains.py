@@ -90,7 +90,8 @@ class Drains:
         next AskDonor then finds no donor, and the reader says Hello at once. The member waits for
         that Hello, so that the reader can take over and the job does not end.
 
-        A member that is leaving already gets no further wait.
+        The exception is a member that is leaving already. For that member the result is 0, which
+        `_drain` takes as a request to leave without waiting.
         """
         is_reader_expected = now < self._reader_expected_until
         return READER_TIMEOUT_S if is_reader_expected and member not in self._state.leaving else 0.0
@@ -116,10 +117,11 @@ class Drains:
             now + successor_wait_s if are_all_leaving and successor_wait_s else None
         )
         event = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
-        # The operator asks only once, so the request must get into the journal.
+        # The operator asks only once, so the request must survive a restart of the lighthouse.
+        # Both paths below therefore write the journal.
         proposal_effects = self._proposer.propose(now)
         if proposal_effects:
-            # These effects include a write of the journal.
+            # The effects of a proposal include that write.
             return [event, *proposal_effects]
         return [event, state.persist()]
 
@@ -129,10 +131,11 @@ class Drains:
         Suppose that the operator has drained the last member, which now waits for a successor. Then
         the operator stops the job, or the member asks to leave because its node is preempted.
         """
-        awaits_successor = self._proposer.handover.successor_deadline is not None
-        # The last members may instead be waiting for a joiner that is connected, but not ready. A
-        # repeated request ends that other wait only if the whole job is stopped.
-        if awaits_successor or self._proposer.is_stopped:
+        # The last members have two waits: for a successor to connect, and for a connected joiner to
+        # get ready (handover.py). Clearing `successor_deadline` ends only the wait to connect.
+        # If the whole job is stopped, `propose` ignores both waits, and lets all members go.
+        awaits_connection = self._proposer.handover.successor_deadline is not None
+        if awaits_connection or self._proposer.is_stopped:
             self._proposer.handover.successor_deadline = None
             return self._proposer.propose(now)
         return []
