@@ -1,8 +1,9 @@
 """Decides when a module's buffers, such as BatchNorm's statistics, are copied between groups.
 
 As under torch's DDP, each group has buffers of its own from one forward pass to the next, and
-`step()` leaves them alone. The *first group* is the lowest-ranked group that made the most recent
-step, so it is never one that has just rejoined. Its buffers reach the others in two ways:
+`step()` leaves them alone. Of the groups that contributed to the most recent step, the one with the
+lowest rank is the *first group*. A group that has just rejoined is therefore never the first. The
+first group's buffers reach the others in two ways:
 
     sent     A forward pass that trains begins with a broadcast of the current buffers, which are
              written into the module at once.
@@ -97,9 +98,10 @@ class SharedBuffers:
         self.all = ModuleBuffers(buffers_of(module))
         # The buffers that a validation usually needs: the small ones in the `state_dict()`.
         self._small = ModuleBuffers(filter(_is_small_and_persistent, self.all.places))
-        # These come from DDP's options: whether buffers are broadcast in each step, and whether the
-        # initial ones are. Buffers that are not shared are still restored after an abort.
+        # Whether the buffers are broadcast in each step. This comes from DDP's options. Even if it
+        # is False, the buffers are restored after an abort.
         self.are_shared = True
+        # Whether they are broadcast before the first step. This comes from DDP's options too.
         self.are_shared_at_start = True
 
         self._step = _Step()
@@ -160,8 +162,8 @@ class SharedBuffers:
         """Whether this pass is in training mode without gradients, as in reinforcement learning.
 
         Such a *rollout* changes the buffers. Under torch's DDP the next training pass sees those
-        changes, since DDP skips the broadcast after a pass without gradients. This class preserves
-        the changes too, but a broadcast spares only the buffers in `self._small`.
+        changes, since DDP skips the broadcast after a pass without gradients. `_write_broadcast`
+        and `_prepare_without_broadcast` imitate that.
         """
         return self._module.training and not torch.is_grad_enabled()
 
@@ -169,9 +171,9 @@ class SharedBuffers:
         if not self.are_shared:
             return False
         holds_part_of_model = copies is None and self._engine.presence.group_size > 1
-        # The broadcast is an *optional* reduction: the step can do without it. `makes_optional`
-        # says whether the job still makes such reductions. They are turned off once the groups make
-        # different numbers of forward passes, or are likely to.
+        # The broadcast needs all groups to make the same number of forward passes. The stepper sets
+        # `makes_optional` to False once the numbers differ, or are likely to. That turns off all
+        # *optional* reductions, which a step can do without, and this broadcast is one of them.
         return not holds_part_of_model and self._engine.stepper.makes_optional
 
     def _save_for_rollback(self) -> torch.Tensor | None:
@@ -206,12 +208,12 @@ class SharedBuffers:
     def _write_broadcast(self, snapshot: torch.Tensor) -> None:
         """Write a broadcast's values into the module.
 
-        Exception: right after a rollout, the buffers in `self._small` are skipped. Before the
-        rollout they got the kept values, and then the rollout changed them. Writing the broadcast
-        would undo those changes.
+        Exception: right after a rollout, the buffers in `self._small` are skipped, so that they
+        keep the rollout's changes. They have already received the first group's values before the
+        rollout, from `self._kept`.
 
-        The other buffers are written even after a rollout. The kept values often cover only
-        `self._small`, so the other buffers need this broadcast to get the first group's values.
+        The other buffers are overwritten, and lose the rollout's changes. `self._kept` often holds
+        only the small buffers, so the other buffers get the first group's values only here.
         """
         skipped_places = self._small.places if self._follows_rollout else ()
         self.all.write(snapshot, skipped={place.name for place in skipped_places})

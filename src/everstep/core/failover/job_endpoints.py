@@ -46,14 +46,15 @@ class JobEndpoints:
         2. The lists spell one endpoint in two ways. Suppose that agent A was given "node0:29400".
            Agent B was given "10.0.0.1:29400", and listens there. A polls "node0:29400" and reaches
            B. That shows that both spellings mean the same endpoint.
-        3. This node is new to the job, and the sender answers at one of our endpoints. A new node
-           may be given the address of any living agent, even one that is at no endpoint.
+        3. This node has not been in the job before, and the sender answers at one of our endpoints.
+           To add a node to a running job, a user may give it the address of any living agent. That
+           address need not be in the job's list of endpoints.
         """
         if any(endpoint in self._endpoints for endpoint in view.endpoints):
             return True
         polled_address = view.asked_at
         if not view.is_answer:
-            # The sender has polled us. This is case 2 if the sender is A and we are B.
+            # The sender has polled us. Check for case 2, with the sender as A and us as B.
             has_sender_polled_its_endpoint = polled_address in view.endpoints
             return has_sender_polled_its_endpoint and self._config.is_at_endpoint
         # The sender answers our poll. Cases 2 and 3 both need a poll of one of our endpoints.
@@ -63,11 +64,12 @@ class JobEndpoints:
         if view.is_at_endpoint:
             # This is case 2: we are A, and the sender is B.
             return True
-        # Case 3 is left. It is only for a new node, because a job learns the endpoints of each node
-        # that joins it. If this node had been in the sender's job, case 1 would have applied.
-        # `remembered` holds the addresses at which this node has seen the job's voters.
-        has_been_in_job = bool(self._config.remembered)
-        return not has_been_in_job
+        # Only case 3 is left. `remembered` holds the addresses at which this node has seen its
+        # job's voters, so it is empty on a new node.
+        is_returning_node = bool(self._config.remembered)
+        # If this node is returning, its own job has learned our endpoints (`learn_from`). The
+        # sender lists none of our endpoints, so the sender then runs another job.
+        return not is_returning_node
 
     def add_stable_addresses(self, known: tuple[str, ...], new: tuple[str, ...]) -> tuple[str, ...]:
         """Return `known` plus those `new` addresses that have the port of an endpoint.

@@ -8,8 +8,8 @@ rules on the link thread, and P rules concern partial members (partial.py). Thes
 - *In doubt*: the member has reported a failure itself, and waits for the lighthouse's decision.
 - *Barrier*: the first collective of a new quorum, in which the members compare their states.
 - *Settled*: the member has passed that barrier and has the state, so it can reduce and vote.
-- *Without state*: `holds_state` is False. Either `lineage` is None, because the member has yet to
-  join or has dropped its state. Or it is a partial member, whose `lineage` only follows the steps.
+- *Without state*: `holds_state` is False. A member that has yet to join, or has dropped its state,
+  has no `lineage`. A partial member has a `lineage` to follow the steps, but is without state too.
 - *Away*: a joiner has stepped aside, and is not let in until its script begins another iteration.
 
 Each replica group has one such machine, in its leader (rank 0). Two threads share it under one
@@ -189,8 +189,14 @@ class Replica(ReplicaState):
 
     @property
     def _leave_at(self) -> float | None:
-        """When the grace period of a drain ends, or None if nothing is left to end then."""
-        if self.has_left and not self._awaits_vote:
+        """When `tick` makes this member leave and abort its collectives, or None.
+
+        A member that is asked to leave (a *drain*) has a grace period, until `_leave_deadline`.
+        """
+        # A member that has left may still wait for the result of a vote (`_job_ended`). The
+        # deadline ends that wait too.
+        is_completely_out = self.has_left and not self._awaits_vote
+        if is_completely_out:
             return None
         return self._leave_deadline
 
@@ -300,8 +306,8 @@ class Replica(ReplicaState):
             )
         was_welcomed = self.member.incarnation > 0 and message.lighthouse == self.lighthouse
         if was_welcomed and message.member != self.member:
-            # The member was evicted after its Hello, and has sent another one under its new
-            # incarnation. This Welcome answers the old Hello, and the next one answers the new.
+            # This Welcome is outdated. The member sent a Hello, was evicted, and then sent a second
+            # Hello under its new incarnation. The Welcome for the second Hello is still to come.
             return []
         if message.lighthouse != self.lighthouse:
             # Drop the cached member lists: the new lighthouse does not know those quorums.
@@ -369,10 +375,11 @@ class Replica(ReplicaState):
     def _apply_action(self, grant: Grant) -> str:
         """Commit, abort or go on with the step. Return the name of that action, for the log.
 
-        A failure can strike when the vote has ended on some members only. A member on which it has
-        not ended is then one step or one attempt behind the Grant, and catches up by a *late*
-        commit or abort. If any member is behind, the Grant's own action is GO_ON, so no second
-        commit or abort follows.
+        Usually `grant.action` says which of the three to do. The exception is a failure that
+        strikes when only some members have seen the result of a vote. Those members have committed
+        or aborted already, and the Grant names the step and attempt that they have reached. The
+        other members catch up by a *late* commit or abort. They can ignore `grant.action`, which is
+        always GO_ON in that situation.
         """
         action_name = grant.action.name.lower()
         if self.step < grant.step:
@@ -413,7 +420,7 @@ class Replica(ReplicaState):
                 Failed(next_quorum.id, detail="it had left this quorum while its link was down")
             )
         # A group that is away must not enter, but the others already count on it. So it asks for a
-        # round that leaves it out. It does enter a quorum that begins a new history (`founding`).
+        # round that leaves it out. Exception: it enters if the quorum founds a new history.
         if self.is_away and switch.founding is None:
             self._left_quorum = next_quorum.id
             why = "it was invited while it was away"
@@ -465,15 +472,19 @@ class Replica(ReplicaState):
         return [replica_log.refused(message)]
 
     def _job_ended(self, message: Refused) -> list[Effect]:
-        """End this member, since the job has ended or was given up. For a leaver that is no error.
+        """End this member, since the job has ended or was given up.
 
-        Another member may end before it reaches the collective in which this one waits, and no
-        Notice would follow. So the collectives are aborted here.
+        The training thread may be waiting in a collective for a member that ends too. No Notice
+        would end that wait, so this method aborts the collectives.
         """
         if self.wants_to_leave:
+            # This member was going to leave anyway, so its script gets no error.
             self.has_left = True
-            # The vote that has ended the job may still be on its way, and its step must commit.
-            return [] if self._awaits_vote else self._abort_collectives()
+            if self._awaits_vote:
+                # This may be the job's final vote, whose result has reached another member first.
+                # The step must commit here too, so let the vote finish.
+                return []
+            return self._abort_collectives()
         self.refusal = message
         return [replica_log.refused(message), *self._abort_collectives()]
 
@@ -520,8 +531,8 @@ class Replica(ReplicaState):
         self.partial = dict.fromkeys(self.plan.partial, Standing.ENTERED)
         if self.is_partial and self._is_below_minimum(self.quorum):
             # Too few whole members are left to commit a step. So this partial member steps aside,
-            # and joins again without running along (P1). It gives LATE as the reason, since any
-            # other setback would count towards the limit at which a group gives up joining.
+            # and joins again without running along (P1). The member is not really late. It reports
+            # LATE because that is the only setback that never makes a group give up joining.
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
             return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
@@ -573,9 +584,10 @@ class Replica(ReplicaState):
         Return None if the member cannot vote now, as after a freeze. The caller must then call
         `next_move` again.
 
-        If a vote is returned, the caller must start its collective. That collective must not run if
-        a Notice freezes the member first. So the caller either starts it while it still holds the
-        lock, or uses the quorum's process group, which the freeze aborts with Sever.
+        If a vote is returned, the caller must exchange it with the other members. But a Notice may
+        freeze the member right after this call, and then the exchange must not run. There are two
+        ways to ensure that. The caller can use the quorum's process group, which a freeze aborts.
+        Or the caller can start the exchange before it releases the lock.
         """
         if not self._may_vote():
             return None
@@ -634,8 +646,8 @@ class Replica(ReplicaState):
         """Commit or abort the step, and adopt a proposal that all members voted for (T4)."""
         if not self._is_live(event.quorum_id) or self.phase is not Phase.VOTING:
             return []
-        # The members' digests of their weights differ. The outcome waits for `_compared`.
         if not event.are_equal:
+            # The members' digests of their weights differ. The outcome waits for `_compared`.
             self.deferred_vote = event
             return []
         objection = self.objection
@@ -758,9 +770,9 @@ class Replica(ReplicaState):
     def _step_aside(self, setback: Setback, detail: str, now: float) -> list[Effect]:
         """Ask for a failure round, in which this member leaves the quorum (P5).
 
-        The member waits for that round as it does after a failed collective, but it aborts no
-        collective yet. The others would take an abort for a failure, and their report would reach
-        the lighthouse before this request.
+        The member is in doubt until that round, but it aborts no collective yet. If it did, the
+        other members would report a failure, and their reports would reach the lighthouse before
+        this request.
         """
         if self.holds_state or self.is_away or self.has_left or self.quorum is None:
             return []
@@ -780,8 +792,10 @@ class Replica(ReplicaState):
     def _give_up_place(self) -> list[Effect]:
         """Leave the quorum, before telling the lighthouse that this member has no state.
 
-        If it stayed, it could get the state a moment later, and that report would be wrong. A
-        partial member also drops what it has copied so far (P4).
+        A member that stayed in the quorum could receive the state a moment later. The lighthouse
+        would then wrongly believe that the member has none.
+
+        A partial member also drops what it has copied so far (P4).
         """
         out = self._leave_quorum()
         if self.is_partial:

@@ -108,7 +108,8 @@ class ReplicaState:
         self._left_quorum: QuorumId | None = None
 
         # -- Its step.
-        # The lineage is None while it holds no state.
+        # The lineage is None until it takes over the state or runs along, and again once it has
+        # dropped the state.
         self.lineage: Lineage | None = None
         self.attempt = 0
         # How many units of this attempt are complete. Their results are final, and the script gets
@@ -138,10 +139,11 @@ class ReplicaState:
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # A member that reports no state has usually never voted. A commit needs every vote, so the
-        # lighthouse concludes that the member's quorum has committed no step. This flag, sent as
-        # `Report.has_dropped`, marks the two exceptions: the member has run along (P1), or it has
-        # voted and then dropped its state because its weights differed from the others'.
+        # When a member reports that it has no state, the lighthouse assumes that the member has
+        # never voted, and therefore that its quorum has committed no step. This flag tells the
+        # lighthouse not to assume that. The flag is set in two cases:
+        # - The member has run along, and a partial member votes without having the state (P1).
+        # - The member has voted, and then dropped its state because its weights differed.
         self.may_have_voted_without_state = False
 
         self._init_end()
@@ -166,7 +168,8 @@ class ReplicaState:
 
     def _init_running_along(self) -> None:
         """Set up what concerns joiners that follow the steps while they copy (partial.py)."""
-        # Whether this process is able to run along, and to let joiners run along.
+        # Whether this process supports running along, both as a joiner and as a whole member.
+        # `is_partial` says whether it is running along at the moment.
         self.runs_along = False
         # The addresses at which this group's ranks serve their state while they train.
         self._lends_at: tuple[str, ...] = (self.config.recovery,)
@@ -200,8 +203,8 @@ class ReplicaState:
         # The value of `self.round` at the most recent call of the method `book`.
         self._round_booked = NO_ROUND
         # The latest report on its *fetch*, the copying of the state from another member.
-        # Heartbeats carry the report until `_recovery_until`.
         self._recovery: RecoveryReport | None = None
+        # Heartbeats carry that report until this time.
         self._recovery_until = 0.0
 
         # -- The training thread sets the next three fields without the lock.
@@ -300,10 +303,10 @@ class ReplicaState:
     def given_in(self, attempt_id: AttemptId) -> int:
         """Return how many units the script gets in an attempt, even if the state was dropped since.
 
-        Suppose that a group has two ranks. Rank 0 hands the results of a unit to its script. Then
-        the group is evicted and drops its state, before rank 1 has done the same. Rank 0's script
-        goes on, and may wait for rank 1 in a collective of the group. So rank 1's script must still
-        get that unit's results.
+        Suppose that a group has two ranks. Rank 0's script has got the results of a unit, and rank
+        1's script has not got them yet. Now the group is evicted and drops its state. Rank 0's
+        script goes on, and may wait for rank 1 in a collective of the group. So rank 1's script
+        must still get that unit's results.
         """
         if attempt_id == self.attempt_id:
             return self.units
@@ -467,8 +470,9 @@ class ReplicaState:
         if self._link.next_beat_at is not None:
             stopwatch.note_heartbeat(self._link.next_beat_at, now)
         if not self.holds_state:
-            # Heartbeats report on the fetch until REPORT_REPEAT_S after the whole group has the
-            # state. This rank's own fetch may end earlier, while another rank is still fetching.
+            # Each heartbeat postpones `_recovery_until`, for as long as any rank of this group
+            # lacks the state. Once all ranks have the state, the report on the fetch is therefore
+            # repeated for about REPORT_REPEAT_S more.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None
@@ -546,12 +550,12 @@ class ReplicaState:
             and self.quorum is not None
             and self._is_below_minimum(self.quorum)
         )
-        # If joiners have entered this quorum, the time until its first commit counts as waiting for
-        # them. `plan.lineage.step` is the step at which they entered.
+        # If joiners fetch the state when this quorum begins, the time until the quorum's first
+        # commit counts as waiting for them.
         awaits_joiners = (
             self.plan is not None
-            and len(self.plan.source_of) > 0  # one entry for each rank without state
-            and self.plan.lineage.step == self.step
+            and len(self.plan.source_of) > 0  # one entry for each such joiner
+            and self.plan.lineage.step == self.step  # still at the step where the quorum began
         )
         if is_below_minimum or awaits_joiners:
             return Account.WAITING
