@@ -5,8 +5,8 @@ donor (core/member/partial.py). The state is compared and sent in *chunks*, whic
 tensors' bytes. The joiner catches up in three stages:
 
     entry    When it enters the quorum, it takes over all that its script needs to begin. It skips
-             the large tensors if it has older values of them, from first_weights.py or from an
-             earlier step.
+             the large tensors if it has older values of them. It may have read those before it
+             joined (first_weights.py), or kept them from an earlier time in the quorum.
     sweeps   A sweep goes through the large tensors once, in the background of one or more steps,
              and replaces the chunks that differ from the donor's. A replaced chunk stays current,
              since the joiner's optimizer steps with the same averaged gradients as the donor's.
@@ -185,9 +185,11 @@ class CatchUp:
         assert begun.quorum_id is not None
         sweep = self._progress.sweep
         self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
-        # At the previous vote this group sent FETCHING if any of its ranks had a sweep to do. Only
-        # then does the donor let the group read its state during this step.
-        group_standing = begun.partial[begun.rank]
+        # `self.standing` is this rank's. The group as a whole has a standing too, which it sent
+        # with the previous vote: FETCHING if any of its ranks had a sweep to do. The donor lets a
+        # group read its state during this step only if that group has sent FETCHING.
+        place_in_quorum = begun.rank
+        group_standing = begun.partial[place_in_quorum]
         if group_standing is not Standing.FETCHING:
             return
         # `save` calls the script's `state_dict()`, which may be a collective of the group. So every
@@ -197,6 +199,7 @@ class CatchUp:
             return
         roles = roles_of(self._comparison)
         pieces = Pieces(own_state, roles, sweep.remaining_chunks, must_fit=False)
+        # The donor offers its state under one key during the passes, and under another at the vote.
         key = loan_key(begun.quorum_id, begun.attempt_id, Moment.PASS)
         fetch = BackgroundFetch(self._read(donor_address, key, pieces)).start()
         self._background_fetch = pieces, fetch
@@ -249,7 +252,8 @@ class CatchUp:
             self._step_aside(begun.quorum_id, Setback.NOT_LENT, str(error))
             return
         except (RecoveryFailed, RemoteProtocolError) as error:
-            raise PeerLost(f"recovery: {first_line(error)}", begun.donors[begun.rank]) from None
+            donors_place_in_quorum = begun.donors[begun.rank]
+            raise PeerLost(f"recovery: {first_line(error)}", donors_place_in_quorum) from None
         progress.report.add(pieces.report)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
@@ -263,6 +267,7 @@ class CatchUp:
                 new_parts=self._state.new_parts,
             )
             self._state.load_parts(donors_state, differing)
+        # This script may not have created all that the donor's has: a part, or a submodule of one.
         lacking = pieces.unknown_parts or self._state.lacking_modules()
         # `pieces.replaced_weights` lists the weights that this check has replaced. If the script
         # has registered no module and no optimizer, `roles` is empty, and `pieces` has to guess
@@ -271,8 +276,9 @@ class CatchUp:
         if lacking:
             self._wait_for_script(progress, begun.quorum_id, lacking)
         elif are_weights_guessed and progress.entry_took_all:
-            # Ignore the guessed weights. The entry has copied every tensor, so a tensor that
-            # differs now may well be no weight, but something that each group keeps for itself.
+            # The entry has copied every tensor, and yet some may differ now. Probably the guess is
+            # wrong for those, and they hold something that each group keeps for itself. So they do
+            # not count as repaired weights.
             self._update_standing(progress, begun.quorum_id, repairs=())
         else:
             self._update_standing(progress, begun.quorum_id, pieces.replaced_weights)

@@ -10,11 +10,12 @@ are at the same place of the script. Each gets a *share* of the batches. There a
    need not agree on who has failed. All get the same bits, since neither the shares nor the order
    in which they are added change.
 
-A group that has only run along in the latest step is a *listener*, and has no share. It receives
+A group that was still catching up in the latest step is a *listener*, and has no share. It receives
 the sums of the others, so that its script acts on the same result as theirs.
 
-All these groups are the evaluation's *members*. evaluation_peers.py makes their exchanges, and
-gives each member a *number*. Share n belongs to member n, and the listeners are numbered last.
+The evaluation's *members* are the groups with a share, and the listeners. evaluation_peers.py makes
+their exchanges, and gives each member a *number*. Share n belongs to member n, and the listeners
+are numbered last.
 
 If the ranks of a group hold copies of the model, they divide the group's share among them. Rank r
 does all of the above with rank r of the other groups, and then the ranks of each group add up their
@@ -46,9 +47,9 @@ from everstep.engine.presence import Presence
 from everstep.engine.siblings import Siblings
 from everstep.errors import ConfigError
 
-# The timeout for another member's sums is this factor times the duration of this group's own share,
-# but at least SHARE_TIMEOUT_S.
+# A group waits for the others' sums up to this many times as long as its own share took.
 SHARE_TIMEOUT_FACTOR = 5.0
+# However quick its own share was, a group is ready to wait this long for buffers and sums together.
 SHARE_TIMEOUT_S = 60.0
 # If the others have not begun the evaluation after this time, a listener *steps aside*: it leaves
 # the quorum, to join again later. The timeout doubles each time that happens, in case the others
@@ -89,24 +90,25 @@ class Evaluation:
     def __init__(
         self,
         presence: Presence,
-        members: tuple[MemberId, ...],
+        with_share: tuple[MemberId, ...],
         name: str,
         settle: Callable[[], None],
         siblings_with_copies: Siblings | None = None,
         listeners: tuple[MemberId, ...] = (),
         times_stepped_aside: int = 0,
     ) -> None:
-        """`members` have made the latest step. They all pass the same `name`, which is unique.
+        """The evaluation's members are the groups `with_share`, followed by the `listeners`.
 
-        `settle` makes this member enter the new quorum after a failure. `siblings_with_copies`
-        connects the ranks of this group, if each holds the whole model. `listeners` only receive
-        the result. `times_stepped_aside` counts the earlier evaluations that this process gave up
-        as a listener, because the others did not begin in time.
+        - `name` is unique to this evaluation, and the same on all members.
+        - `settle` makes this member enter the new quorum after a failure.
+        - `siblings_with_copies` connects the ranks of this group, if each holds the whole model.
+        - `times_stepped_aside` counts the earlier evaluations that this process gave up as a
+          listener, because the others did not begin in time.
         """
         self.times_stepped_aside = times_stepped_aside
         self._siblings_with_copies = siblings_with_copies
         self._presence = presence
-        self._peers = EvaluationPeers(presence, members, listeners, name, settle)
+        self._peers = EvaluationPeers(presence, with_share, listeners, name, settle)
         # The numbers of the members whose shares did not arrive.
         self._missing: list[int] = []
 
@@ -241,7 +243,7 @@ class Evaluation:
                 # to agree on that.
                 break
             # The source has died before all had its buffers. Repeat the exchanges, with the next
-            # member as the source. They need new keys in the members' key-value stores.
+            # member as the source. Each exchange has a key, which cannot be used a second time.
             peers.use_new_keys()
         return shares
 
@@ -283,8 +285,9 @@ class Evaluation:
 
         Rank 0 steps aside for its whole group, which ends the wait of the other ranks too.
 
-        Exception: a listener may have become a whole member at the end of the latest step. A whole
-        member cannot step aside. It waits for up to SHARE_TIMEOUT_S, and then just returns False.
+        Exception: only a *partial* member, one that is still catching up, can step aside. A
+        listener may have finished catching up at the end of the latest step. Such a listener waits
+        for up to SHARE_TIMEOUT_S, and then just returns False.
         """
         presence = self._presence
         with presence.changed:
@@ -295,9 +298,9 @@ class Evaluation:
         deadline = time.monotonic() + timeout_s
         # `exchange` returns an entry for each member whose message "begun" has arrived.
         have_begun = self._peers.exchange("begun", b"", range(self._peers.share_count), timeout_s)
-        # The others send "begun" and then disconnect, without waiting for the listeners. If this
-        # listener comes after that, `exchange` returns at once with no entry. So a return before
-        # the deadline also counts as a sign that the others have begun.
+        # A listener that comes late misses the message: the others send "begun", and disconnect
+        # without waiting for the listeners. The late listener's `exchange` then returns at once,
+        # with no entry. So a return before the deadline also suggests that the others have begun.
         may_have_begun_earlier = time.monotonic() < deadline
         if have_begun or may_have_begun_earlier:
             return True

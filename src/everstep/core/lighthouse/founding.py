@@ -5,6 +5,9 @@ history is to form its first quorum from the joiners, the groups that wait to be
 happens while some group may still hold the job's state in memory. So this file also decides when
 the old history is given up: when all its holders are dead, or when the operator says so. This is
 rule G8 of docs/protocol.md.
+
+In this file, *members* are those in `JobState.known_members`: the members of the current quorum,
+and also the joiners that are proposed for the next quorum.
 """
 
 from collections.abc import Sequence
@@ -35,16 +38,15 @@ JOB_FINISHED = Refused(
 GIVEN_UP = (
     "the operator gave up the state that this group holds: start it again, from its checkpoint"
 )
-# These causes show that a member has gone, and is not merely silent, slow or faulty. With
-# PROCESS_EXITED or LEFT (together KNOWN_DEAD), the member's state counts as lost at once. With
-# LINK_CLOSED or SUPERSEDED, it counts as lost when a newer process of the same group waits to join.
+# A Cause says why a member is suspected of having failed. These four causes show that the member
+# has gone, and is not merely silent, slow or faulty.
 SIGNS_OF_DEATH = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
 
 
 class Founding:
     """Starts a history with all expected groups, or with `min_replicas` after a timeout."""
 
-    # This is an attribute so that a test can override it.
+    # The causes that prove a member's death: PROCESS_EXITED and LEFT. A test overrides this.
     known_dead: tuple[Cause, ...] = KNOWN_DEAD
 
     def __init__(self, state: JobState) -> None:
@@ -83,8 +85,9 @@ class Founding:
     def try_found(self, now: float) -> list[Effect]:
         """Found a history if it is time, or tell the joiners what they wait for."""
         state = self._state
+        has_quorum = state.current is not None
         has_unfinished_history = bool(state.history) and not state.ended
-        if state.current is not None or has_unfinished_history:
+        if has_quorum or has_unfinished_history:
             self._deadline = None
             return []
         # After a damaged journal, it is unknown which groups hold training state. But once every
@@ -154,6 +157,7 @@ class Founding:
             return way_out.JUST_BEGUN
         if text_about_missed := way_out.describe_missed(state, now):
             return f"{text_about_missed}. Nothing begins beside them"
+        # A *stranger* is a process that is outside of any quorum, and says that it holds state.
         if state.strangers:
             return "the lighthouse is learning about the job from the groups that hold its state"
         return (
@@ -168,7 +172,8 @@ class Founding:
         Silence is not enough, because a member that cannot be reached may still be training.
         """
         state = self._state
-        # Go on only if a failure round is open, and waits for no further answer.
+        # It is too early to judge until a failure round is open and has all its answers. And
+        # without a quorum that has members, there is nothing to give up.
         if (
             state.round is None
             or state.round.unanswered
@@ -180,12 +185,11 @@ class Founding:
             return []
         stateless = self._stateless_members()
         # Keep the history while nobody is here to go on with the job. Joiners and stateless members
-        # could found a new history. A *stranger*, a process that holds state outside of the quorum,
-        # could continue from that state.
+        # could found a new history. A stranger could continue from the state that it holds.
         if not self._joiners and not stateless and not state.strangers:
             return []
-        # `note_gone` records that no process of a group holds training state. That is not true of
-        # a group that has a stranger.
+        # Record that the members' groups hold no training state any more. Exception: a group still
+        # holds state if one of its processes is a stranger.
         for member in state.known_members:
             if member.replica_id not in state.strangers:
                 state.note_gone(member.replica_id)
@@ -194,7 +198,7 @@ class Founding:
         return [Publish(lost), *self.forget_history(keep=stateless)]
 
     def _has_every_member_lost_state(self) -> bool:
-        """Return whether each member is either alive without state, or dead for certain."""
+        """Return whether each member either is alive without state, or counts as dead."""
         # The joiners' group names are collected only when first needed.
         joining_groups: OrderedSet[str] = OrderedSet()
         for member in self._state.known_members:
@@ -203,8 +207,9 @@ class Founding:
                 continue
             if cause not in SIGNS_OF_DEATH:
                 return False
-            # The cause is LINK_CLOSED or SUPERSEDED. So the member's state counts as lost only if a
-            # new process of its group waits to join.
+            # The member's link has closed, or a newer process of its group has said Hello. Neither
+            # proves a death. The member counts as dead only if a new process of its group waits to
+            # join.
             if not joining_groups:
                 joining_groups = OrderedSet(joiner.replica_id for joiner in self._joiners)
             if member.replica_id not in joining_groups:
@@ -217,8 +222,10 @@ class Founding:
     def _is_stateless(self, member: MemberId) -> bool:
         """Return whether the member is known to hold no training state.
 
-        Either it is a joiner that is only in a proposal so far, or it has told the open round that
-        it has no state.
+        That is known in two cases:
+
+        - The member has told the open failure round that it has no state.
+        - The member is so far only proposed for the next quorum, and still waits as a joiner.
         """
         round_ = self._state.round
         report = round_.reports.get(member) if round_ is not None else None
@@ -311,7 +318,8 @@ class Founding:
         start_step = max(steps.values())
         first = state.new_quorum(members)
         furthest = next(member for member in first.member_ids if steps[member] == start_step)
-        # With `init_sync` all members copy the state of `furthest`. Without it each keeps its own.
+        # `init_sync` is an option of the scripts. With it, all members copy the training state of
+        # `furthest`. Without it, each member keeps its own.
         init_sync = any(peer.hello.init_sync for peer in peers)
         for peer in peers:
             peer.holds_state = peer.member == furthest or not init_sync
