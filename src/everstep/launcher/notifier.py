@@ -35,7 +35,7 @@ from everstep.link.operate import due_alarms
 # How long the lighthouse may be unreachable (it may be restarting) before a notification is sent.
 OUTAGE_GRACE_S = 30.0
 REQUEST_TIMEOUT_S = 5.0
-# When no group trains any more, this is how long an exiting agent waits for the others to end too.
+# Once no group trains any more, an exiting agent waits this long for the other agents to end too.
 JOB_END_TIMEOUT_S = 10.0
 JOB_END_POLL_S = 0.2
 
@@ -45,7 +45,9 @@ log = logging.getLogger("everstep.notify")
 class Notifier:
     """Notifies for one agent, on a thread of its own. Without `--notify` it does nothing.
 
-    `hosted` returns the lighthouse that runs in this agent or may do so later, if there is one.
+    `hosted()` returns the lighthouse if it runs inside this agent, and None if it runs elsewhere.
+    Under failover, the agents elect which of them runs the lighthouse. `hosted()` then returns this
+    agent's FailoverNode, whose `leads` says whether this agent is the elected one.
     """
 
     def __init__(
@@ -61,14 +63,15 @@ class Notifier:
         # The lighthouse's latest answer. It is kept when polls fail, since it has this agent's
         # position and the job's last known status.
         self._last_answer: Answer | None = None
-        # These times are on the monotonic clock.
+        # These two times are on the monotonic clock.
         self._outage_since: float | None = None
         self._outage_reported_at: float | None = None
+        # The error of the most recent poll that failed.
         self._last_error = ""
-        # The exit code and the reason of the group that ended last on this node.
+        # The exit code and the reason of the group that has ended most recently on this node.
         self._exit_code: int | None = None
         self._why_ended = ""
-        # Whether the lighthouse was told that this group has ended.
+        # Whether the lighthouse was told of that group's end.
         self._lighthouse_knows_end = False
 
     @contextlib.contextmanager
@@ -154,8 +157,9 @@ class Notifier:
         elif self._outage_since is None:
             self._outage_since = time.monotonic()
         is_new_error = str(error) != self._last_error
-        # Warn that the lighthouse refuses the polls. Exception: the lighthouse was already told of
-        # this node's end. It may have restarted since and forgotten the job, which does no harm.
+        # A ConfigError means that the lighthouse refuses the polls, which deserves a warning.
+        # Exception: this agent has already told the lighthouse of its group's end. If the
+        # lighthouse then restarts and forgets the job, its refusal does no harm.
         if isinstance(error, ConfigError) and is_new_error and not self._is_end_left_to_lighthouse:
             log.warning("--notify gets no alarms from the lighthouse: %s", error)
         self._last_error = str(error)
@@ -191,8 +195,8 @@ class Notifier:
             "lighthouse is back. Start it, or the node that ran it, again."
         )
         if isinstance(self._hosted(), FailoverNode):
-            # Under failover, polls go through this agent's own door (lighthouse/door.py). The
-            # door's answer in `_last_error` already names the missing nodes and the remedy.
+            # Under failover, `_last_error` already names the missing nodes and the remedy. That
+            # text comes from this agent's door (lighthouse/door.py), through which the polls go.
             advice = ""
         self._send(
             Alarm(AlarmCause.LIGHTHOUSE_GONE, title), self._compose_body(self._last_error, advice)
@@ -224,8 +228,9 @@ class Notifier:
     def _is_end_left_to_lighthouse(self) -> bool:
         """Whether this agent can leave the alarm about the job's end to the lighthouse.
 
-        A lighthouse that was told how the group here has ended can give that alarm to any agent.
-        The lighthouse must also support alarms, which it has shown if it has ever answered a poll.
+        That takes two things. The lighthouse was told how this node's group has ended. And the
+        lighthouse supports alarms, as any answer to a poll shows. It can then give the alarm to any
+        of the job's agents.
         """
         return self._lighthouse_knows_end and self._last_answer is not None
 
@@ -233,7 +238,7 @@ class Notifier:
         """Send the last alarms before this agent exits, above all the one about the job's end.
 
         The lighthouse knows how the job has ended only when all agents have ended their groups. So
-        if the others are about to do that, keep polling for up to JOB_END_TIMEOUT_S.
+        if the other agents are about to end, keep polling for up to JOB_END_TIMEOUT_S.
         """
         deadline = time.monotonic() + JOB_END_TIMEOUT_S
         is_answered = self._poll(is_last=False)
@@ -251,7 +256,8 @@ class Notifier:
             return
         # The poll has failed. For example, the lighthouse is gone, or it has restarted and no
         # longer knows the job. The agent at position 0 then reports the job's end itself.
-        # Exception: the lighthouse may already have given that alarm to another agent.
+        # Exception: if this agent could leave that alarm to the lighthouse, it stays silent,
+        # because another agent may have sent the alarm already.
         is_left_to_others = self._position != 0 or self._is_end_left_to_lighthouse
         if self._exit_code is None or is_left_to_others:
             return

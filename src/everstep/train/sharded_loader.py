@@ -55,8 +55,9 @@ class ShardedLoader(Generic[Shard]):
     parallel ranks all take the same batches.
     """
 
-    # The state of a shard's loader is taken every STATE_EVERY batches, and shared every STATE_EVERY
-    # steps. A group that takes a shard over rereads at most the batches of these two intervals.
+    # A group calls `state_dict()` on its shard's loader every STATE_EVERY batches. Every
+    # STATE_EVERY steps, it shares the newest result with the other groups. A group that takes the
+    # shard over thus rereads at most STATE_EVERY batches, plus the batches of STATE_EVERY steps.
     STATE_EVERY = 100
 
     def __init__(
@@ -84,8 +85,8 @@ class ShardedLoader(Generic[Shard]):
 
         # The next three fields are the job's state, and are equal on every member.
         self._queue = ShardQueue(len(shards))
-        # The id of the history in which `_queue.readers` were recorded. If the job's history is
-        # another, the job has resumed from a checkpoint, and those readers are gone.
+        # `_queue.readers` says which member holds which shard. This is the id of the history in
+        # which those members trained. A job that resumes from a checkpoint begins a new history.
         self._history = ""
         self._loader_states = LoaderStates(engine)
 
@@ -96,18 +97,17 @@ class ShardedLoader(Generic[Shard]):
         # The shards, at most two, that this group may read in the step. It is None between steps.
         self._path: list[int] | None = None
         self._open_shards: dict[int, OpenShard] = {}
-        # How many shards of the path have ended. It is also the index of the one that is read now.
+        # How many shards of the path have ended. So `_path[_ended_shards]` is the shard being read.
         self._ended_shards = 0
         # How many batches this step has drawn from the path's first shard, and from its second.
-        # A step that draws nothing keeps the previous counts, and its gradients count unless both
-        # are 0. The initial 1 thus lets a step count that comes before the script's first draw.
+        # The counts stay until the next step draws. `contribution` explains the initial 1.
         self._drawn = [1, 0]
         # `_drawn` as it was when gradients were last reduced. A commit covers only these batches.
         self._reduced = [0, 0]
         # How many batches the script has been given since that reduction.
         self._unreduced_batches = 0
-        # The last batch. A group with nothing to read gets it again, and it then does not count.
-        # The list is empty before the first draw, and has one item afterwards.
+        # The most recent batch. A group with nothing to read repeats it, and the gradients are
+        # ignored. The list is empty before the first draw, and has one item afterwards.
         self._latest_batch: list[Any] = []
 
         self._name = add_source(manager, self, name, "loader")
@@ -164,8 +164,8 @@ class ShardedLoader(Generic[Shard]):
 
     def _batches(self) -> Generator[Any, None, None]:
         check_not_replaced(self._engine, self, self._name)
-        # The script may have left its last loop, as by `break`, after it drew a batch. If it has
-        # not begun to train on that batch, rewind, so that this loop draws the batch again.
+        # The script may have drawn a batch in an earlier loop, and left that loop by `break`. If it
+        # has not begun to train on the batch, rewind, so that this loop draws the batch again.
         if not self._engine.has_begun_batch:
             self._rewind()
         while True:
@@ -211,7 +211,8 @@ class ShardedLoader(Generic[Shard]):
         """Return how many of the step's batches this rank takes. Its group must have a path.
 
         The batches are dealt out in *batch sets*, which have one batch for each reading rank of a
-        group. The groups that have a path get sets in turn: of 5 sets, two groups get 3 and 2.
+        group. The groups that have a path get sets in turn. With 5 sets and two such groups, the
+        first group gets 3 sets, and the second gets 2.
         """
         busy_slots = [slot for slot, path in enumerate(paths) if path]
         batch_sets = batches_per_step // self._reading_ranks()
@@ -288,28 +289,32 @@ class ShardedLoader(Generic[Shard]):
     def contribution(self) -> Contribution:
         """Return what this rank has drawn for the step at hand, which all members will learn.
 
-        `weight` is the number of batches that its gradients are the sum of. With 0 they do not
-        count. `further` is the number of batches from the second shard of the path.
+        `weight` is how many batches are summed in this rank's gradients. With a weight of 0, the
+        gradients do not count. `further` is the number of batches from the path's second shard.
         """
         self._unreduced_batches = 0
         if self._path is None:
             # Nothing was drawn for this step. That is usual when two optimizers train on one batch:
             # the first optimizer's step commits the batch, and the second's step draws none.
+            # The second step's gradients count if the first step's did, so look at the first step's
+            # `_drawn`. Gradients from before the script's very first draw must count too, which is
+            # why `_drawn` starts as [1, 0].
             has_previous_batch_counted = any(self._drawn)
             return Contribution(weight=1 if has_previous_batch_counted else 0)
         self._reduced = [*self._drawn]
         draws = sum(self._drawn)
         ended = self._ended_shards
-        # A group that is dealt no batch in this step need not open its shard.
+        # The most recent draw may have emptied its shard, and `_ended_shards` may not show that
+        # yet. So ask the shard. Exception: a group that is dealt no batch in this step does not
+        # ask, since it would have to open the shard just for that.
         is_reading = ended < len(self._path) and (draws > 0 or self._local_batches > 0)
-        # The latest batch may have been its shard's last, which `_has_more` has not counted yet.
         if is_reading and self._get_or_open(self._path[ended]).has_ended:
             ended += 1
         return Contribution(
             slot=self._slot,
             slots=self._slots,
             draws=draws,
-            # Only `steps()` counts the batches that it hands out. A plain loop has a weight of 1.
+            # Only `steps()` sets `batches_handed_out`. In a plain loop it is 0, and 1 is used.
             weight=max(1, self._engine.step_so_far.batches_handed_out) if draws else 0,
             ended=ended,
             further=self._drawn[1],

@@ -1,7 +1,8 @@
 """The state machine of a follower, which is any rank of a replica group but rank 0.
 
 Rank 0 is the group's *leader* (leader.py). A follower decides nothing. It reports its results to
-the leader, and the leader answers with a View, which is a copy of the leader's state.
+the leader, and the leader answers with a View, which is a copy of the leader's fields. The word
+*state* below means the training state: the weights and all that goes with them.
 
 The training thread makes the same moves as on the leader (`next_move`), except that it sends its
 ballot to the leader, which casts the group's vote. The base class (replica_state.py) describes the
@@ -77,9 +78,9 @@ class Follower(ReplicaState):
         self.have_all_scripts_ended = False
         # The group is asked to leave or has left, as the leader says.
         self.is_departing = False
-        # How the leader has begun and ended attempts, by their serial numbers. These are dicts
-        # because the leader may be one attempt ahead. After an eviction, it can begin the next
-        # attempt before this rank's script has learned how the last one ended.
+        # How the leader has begun and ended attempts, by the attempts' serial numbers. These are
+        # dicts because the leader may be one attempt ahead. After an eviction, the leader can begin
+        # the next attempt before this rank's script has learned how the previous one ended.
         self._began: dict[int, Beginning] = {}
         self._decided: dict[int, Outcome] = {}
         self._attempts_ended = 0
@@ -92,7 +93,7 @@ class Follower(ReplicaState):
         # The vote has shown that weights differ, and every rank must find out whose.
         self._is_comparing = False
         # What this rank has reported to the leader, so that it makes no move twice. Each type of
-        # event maps to the occasion of its last report: a quorum's id, or an attempt's StepKey.
+        # event maps to the *occasion* of its latest report: a quorum's id, or an attempt's StepKey.
         # For UnitReduced the occasion is the StepKey and the unit's number.
         self._reported: dict[type, object] = {}
 
@@ -123,8 +124,8 @@ class Follower(ReplicaState):
     def beat(self, now: float) -> RankBeat:
         """Return a beat, which tells the leader what this rank's training thread does."""
         heartbeat = self.heartbeat(now)
-        # A follower uses `next_beat_at` only to detect pauses: if the next beat comes long after
-        # that time, `heartbeat` concludes that the process was paused.
+        # Despite its name, `next_beat_at` does not schedule a follower's beats. It only detects
+        # pauses: a `heartbeat()` call long after that time concludes that the process was paused.
         self._link.next_beat_at = now + self.beat_interval_s
         return RankBeat(
             heartbeat.activity,
@@ -178,8 +179,8 @@ class Follower(ReplicaState):
     def has_leader_begun(self) -> bool:
         """Whether the leader's script has begun the attempt that is next on this rank.
 
-        This rank must begin it even while `next_move` asks for something else. The leader's script
-        may be waiting for this rank in a collective of the group, and the group cannot enter
+        If so, this rank must begin the attempt too, whatever `next_move` returns. The leader's
+        script may be waiting for this rank in a collective of the group, and the group cannot enter
         another quorum until that collective has ended.
         """
         return self._serial_number in self._began
@@ -202,23 +203,24 @@ class Follower(ReplicaState):
         return self._attempts_ended + 1
 
     def _adopt_view(self, view: View) -> list[Effect]:
-        """Take over the leader's state. Abort the collectives if the leader has aborted its own."""
+        """Copy the leader's fields. Abort the collectives if the leader has aborted its own."""
+        # `lineage` is None while the group has no state.
         had_state = self.lineage is not None
         is_view_at_next_step = view.lineage is not None and view.lineage.step == self.step + 1
         if had_state and is_view_at_next_step:
             self.stopwatch.steps += 1
         gets_state = not had_state and view.lineage is not None
         has_fetched = self._has_reported(StateRecovered, view.quorum_id)
-        # A lineage that appears after this rank's fetch means that all ranks have fetched their
-        # parts. One that appears without a fetch means that the group begins a history from its own
-        # initial state, and then there is nothing to apply.
+        # A joining group gets its lineage once every rank has fetched its part of the state. Each
+        # rank must then apply (load) its part. Exception: a group that begins a history from its
+        # own initial state has fetched nothing, and so has nothing to apply.
         if gets_state and has_fetched:
             self._has_to_apply = True
+        # `evictions` counts how often the group has lost its state.
         has_lost_state = had_state and view.evictions != self.evictions
         if has_lost_state:
-            # The current attempt is dropped with the state. The leader's script may already have
-            # that attempt's reduced units, so this rank's script must get them too.
-            # Save their count before `_copy_fields` overwrites it.
+            # This rank's script must still get the units that were complete before the loss.
+            # `ReplicaState.given_in` says why. Save their count before the view overwrites it.
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
         is_new_round = view.round != self.round
         self._copy_fields(view)
@@ -258,8 +260,8 @@ class Follower(ReplicaState):
         self.needs_all_at_once = view.needs_all_at_once
         self.donor = view.donor
         self.donors_named = view.donors_named
-        # If a collective has failed on this rank, it stays in doubt even if the view does not say
-        # so. The leader may have sent the view before it got this rank's report.
+        # A rank is *in doubt* from a failed collective until the lighthouse's decision. The view
+        # may not show this rank's own failure yet, if the leader sent it before the report arrived.
         has_failed = self._has_reported(CollectiveFailed, view.quorum_id)
         self._set_in_doubt(is_in_doubt=view.is_in_doubt or has_failed)
 
@@ -339,7 +341,7 @@ class Follower(ReplicaState):
         return StepKey(self.quorum.id, self.step, self.attempt)
 
     def _quorum_of(self, view: View) -> Quorum | None:
-        """Return the view's quorum. The leader leaves it out if this rank has it already."""
+        """Return the view's quorum. If the quorum is unchanged, the view carries only its id."""
         if view.quorum is not None or view.quorum_id is None:
             return view.quorum
         if view.quorum_id != self._quorum_id:
