@@ -1,11 +1,13 @@
 """Writes the checkpoint at the end of a job, if that is this group's task.
 
-`Engine.end` calls this as the group leaves the job. Only one group writes, the *writer*. Of the
-groups that made the most recent step and are still in the quorum, the writer is the first. The
-engine chooses a writer at every committed step. That group may leave before the job ends, so this
-file chooses again.
+`Engine.end` calls this as the group leaves the job. The files are written by the script's
+Checkpointer, which is `live_state.checkpoints` here.
 
-A group never writes in these three cases. The flag `replica.others_stay` marks the first two.
+Only one group writes, the *writer*. The writer is the first group in the quorum that has
+contributed to the most recent step. The engine chooses a writer at every committed step. That group
+may leave before the job ends, so this file chooses again.
+
+A group never writes the last checkpoint in these three cases:
 
 - The group was asked to leave, and the other groups train on.
 - The group was told to end, because the other groups have finished the job.
@@ -40,15 +42,15 @@ class LastCheckpoint:
     def write_before_leaving(self) -> None:
         """Write the checkpoint early, while this group is still a member of the quorum.
 
-        This is for a quorum in which another group has *returned*: it has rejoined after a failure.
-        The returned group's loop may run past the job's end. That group then waits in its next step
-        until the older groups have left (core/lighthouse/ending.py).
+        The purpose is that the training state survives if the writer dies while it writes.
 
-        By writing before it leaves, the writer keeps the returned group waiting. If the writer dies
-        while it writes, the returned group still holds the training state.
+        This is used when another group has *returned*: it has rejoined after a failure, and its
+        loop may have steps left at the job's end. The returned group waits in its next step until
+        the older groups have left, and then ends too (core/lighthouse/ending.py). So while the
+        writer is still a member, the returned group stays alive with a copy of the training state.
         """
-        # Only a group of one rank can safely choose again now. The quorum may still change, so
-        # several ranks could choose different writers. They keep the most recent step's choice.
+        # The quorum may still change, so the ranks of one group could each choose a different
+        # writer now. A group of several ranks therefore keeps the writer of the most recent step.
         if self._presence.group_size == 1:
             self._choose_writer_again()
         with self._presence.timekeeper.section("checkpoint"):
@@ -61,18 +63,21 @@ class LastCheckpoint:
         self._write()
 
     def _choose_writer_again(self) -> None:
-        """Work out whether this group is the writer now, and tell `checkpoints`."""
+        """Work out whether this group is the writer now, and tell the Checkpointer."""
         if self._is_torn:
             return
-        is_first = self._main_rank.participating_rank(self._presence) == 0
-        # Only `step_committed` can tell `checkpoints` whether this group is the writer. So report
-        # the step a second time. `is_due=False` keeps this call from asking for a periodic save.
-        self._live_state.checkpoints.step_committed(self._step, is_due=False, is_first=is_first)
+        # `participating_rank` is this group's index among the step's contributors in the quorum.
+        is_writer = self._main_rank.participating_rank(self._presence) == 0
+        # The Checkpointer learns who writes only through `step_committed`. So report the step a
+        # second time. `is_due=False` keeps this call from asking for a periodic save.
+        self._live_state.checkpoints.step_committed(self._step, is_due=False, is_first=is_writer)
 
     def _write(self) -> None:
         """Write the job's last checkpoint, unless it exists or is another group's to write."""
+        # `others_stay` is set if this group has left, and the others train on or have finished.
         is_left_to_others = self._is_torn or self._presence.replica.others_stay
-        # With None, `end` writes nothing, and only waits for a save that is under way.
+        # `end` takes a function that returns the training state, and writes only in the writer.
+        # Given None, `end` writes nothing, and only waits for a save that is under way.
         self._live_state.checkpoints.end(None if is_left_to_others else self._live_state.save)
 
     @property

@@ -208,8 +208,8 @@ class _Run:
         self._meeting: Meeting | None = None
 
         # This is the TCPStore at MASTER_ADDR and MASTER_PORT, from which the ranks read the
-        # server's port. This rank may be its host, so we keep it alive for slower ranks until we
-        # take part in a call.
+        # server's port. This rank may be the store's host. The reference only keeps the store
+        # alive for slower ranks, until `_find_store` drops it.
         self._launchers_store: object = None
         # This is a second store, from which the function makes its process groups.
         self._store = CallStore()
@@ -309,6 +309,7 @@ class _Run:
                 raise self._error
             cause = cause_of_restart(begin, group.size)
             raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
+        # Log what this rank's function raised in the previous call, if anything.
         level = logging.ERROR if is_culprit else logging.DEBUG
         log_failure(level, self._call.number, self._error)
         log_restart(begin, rank=group.rank, size=group.size, limit=limit, ended_at=self._ended_at)
@@ -345,6 +346,8 @@ class _Run:
         """Host the store of this call on rank 0, and connect the other ranks to it."""
         if rank == 0:
             assert self._meeting is not None
+            # Let go of the store at MASTER_PORT. It has served to find the server, and every rank
+            # of this call has done that.
             self._launchers_store = None
             self._store.host(self._meeting.host)
             self._send(StoreAt(joined(self._store.address)))
@@ -352,6 +355,7 @@ class _Run:
         # not use it: rank 0 has the store already, and a spare makes no process group.
         store_address = host_and_port(self._receive(StoreAt).address)
         if rank not in (0, SPARE):
+            # Let go of the store at MASTER_PORT, as rank 0 does above.
             self._launchers_store = None
             self._store.connect(store_address)
         # The interrupter needs the store's port and the world size to break off an
@@ -383,6 +387,7 @@ class _Run:
         # Close this process's sections (`es.section`) that are still open.
         here.end_all()
         groups = destroy_process_groups()
+        # The local variables in the error's traceback would keep the model and the groups alive.
         leftovers.clear_frames(self._error)
         call = dataclasses.replace(self._call, error=self._error)
         self._options.finalize(call)

@@ -49,13 +49,17 @@ log = logging.getLogger("everstep.launcher")
 def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     """Run this node's share of the job to its end, and return the exit code.
 
-    If this is the main thread, a signal drains the node: its workers leave, and are not restarted.
     `budget` sets the pace of restarts, and `settings` their maximum number. Raises ConfigError.
+
+    When called on the main thread, this handles shutdown signals such as SIGTERM. Such a signal
+    *drains* the node: its workers leave, and are not restarted.
     """
     if settings.run_as is RunAs.SCRIPT:
         _check_script(settings.options.script)
     check_start(settings)
     settings = with_token(settings)
+    # `access.url` is the lighthouse's URL. `access.hosted` is None unless this agent runs the
+    # lighthouse, or may take it over from a lost node (*failover*).
     with (
         access_to_lighthouse(settings) as access,
         cordon_if_excluded(settings, lambda: link_target(settings, access.url)),
@@ -64,6 +68,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         ).running() as notifier,
     ):
         lighthouse_url = access.url
+        # Record in the settings what this node has turned out to host, such as the lighthouse.
         settings = dataclasses.replace(settings, meeting=access.meeting)
         if settings.has_automatic_groups:
             why = "--replica-groups auto"
@@ -71,11 +76,12 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         # Run a plain world, or the groups that the command line names.
         if settings.replica_groups:
             log_which_node_is_needed(settings)
-            # `access.hosted` is the lighthouse that runs in this agent, or may after a failover.
             if access.hosted is not None:
-                # Give the workers a URL with this node's outside address, since they listen on the
-                # address from which they reach the lighthouse. Finding that address may mean a wait
-                # for another node to connect. A signal during the wait ends this agent.
+                # A worker listens on the local address from which it reaches the lighthouse. With
+                # the lighthouse on this node, that could be loopback, which other nodes cannot
+                # reach. So give the workers a URL with this node's outside address.
+                # To learn that address, `url_for_named_groups` may wait for another node to
+                # connect. A signal during the wait ends this agent.
                 with automatic_groups.leaving_on_signals(settings):
                     lighthouse_url = url_for_named_groups(settings, lighthouse_url, access.hosted)
         code = _run_agent(settings, budget, lighthouse_url, notifier)
@@ -101,9 +107,10 @@ def _run_automatic_groups(
     log.info("%s: %s", why, automatic_groups.described(settings))
     if automatic_groups.has_several_nodes(settings):
         log_which_node_is_needed(settings)
-        # If the job began as a plain world, `regroup` now switches the lighthouse's failover on,
-        # where the job allows failover. `access.url` may change, so the notifier gets it again.
+        # A job that began as a plain world has had no failover so far. `regroup` switches failover
+        # on, if the job's settings allow it.
         access.regroup()
+        # `regroup` may have changed `access.url`, so give the notifier the current URL.
         notifier.follow(link_target(settings, access.url))
         code = _run_node_as_group(settings, budget, access, notifier)
         if code == CODE_OK and access.hosted is not None:
@@ -117,17 +124,17 @@ def _run_automatic_groups(
 
 
 def _run_node_as_group(
-    world: JobSettings,
+    settings: JobSettings,
     budget: BudgetPolicy | None,
     access: Access,
     notifier: Notifier,
 ) -> int | None:
     """Wait until the lighthouse gives this node a group number (its seat), and run that group."""
     lighthouse_url = access.url
-    seats = automatic_groups.seat_client(world, link_target(world, lighthouse_url))
+    seats = automatic_groups.seat_client(settings, link_target(settings, lighthouse_url))
     with seats:
         try:
-            with automatic_groups.leaving_on_signals(world):
+            with automatic_groups.leaving_on_signals(settings):
                 seat = seats.wait_for_seat()
         except RendezvousEnded as ended:
             log.info("this node was not needed: %s", ended)
@@ -136,12 +143,12 @@ def _run_node_as_group(
         if access.hosted is not None:
             # As in `run`, give the workers a URL with this node's outside address.
             lighthouse_url = url_for_workers(
-                lighthouse_url, access.hosted, world.options.local_addr
+                lighthouse_url, access.hosted, settings.options.local_addr
             )
-        node_group = automatic_groups.group_of_node(world, seat)
+        node_group = automatic_groups.group_of_node(settings, seat)
         code = _run_agent(node_group, budget, lighthouse_url, notifier, seats)
-        # `seats.closed` is the lighthouse's message that the job has ended. The training is then
-        # complete, unless an operator has stopped the job.
+        # Tell `access` whether the training is complete. Once the job has ended, `seats.closed`
+        # holds the lighthouse's message about it. `is_stopped` means that an operator stopped it.
         access.is_complete = seats.closed is not None and not seats.closed.is_stopped
         return code
 
