@@ -11,10 +11,14 @@ A step *begins* at the first sign of it, such as a draw from the sampler or a fo
 where state is sent to joiners, taken over, or saved. The step is *open* once the script has reduced
 gradients or a tensor of its own in it. Only a vote can end it.
 
-Joiners enter where an iteration of the script's loop begins, at an *entrance* (entrances.py). That
-also holds for a group that is *left out*: it has lost its place in the quorum, and must join again.
-For their sake step_gate.py may put a step off until the next entrance. Or it lets a group that was
-left out *sit out* the rest of an iteration: its script goes on, but nothing is reduced or voted on.
+An *entrance* is a call at which an iteration of the script's loop begins (entrances.py). Joiners
+should take the state over there. So the *gate* (step_gate.py) holds a step back in two cases:
+
+- This group has to send or receive the state, and an entrance is about to come. The step is then
+  put off until that entrance.
+- This group is *left out* in the middle of an iteration: it has lost its place in the quorum, and
+  must join again. It first *sits out* the rest of the iteration. Its script goes on meanwhile, but
+  nothing is reduced or voted on.
 """
 
 import contextlib
@@ -210,9 +214,9 @@ class Engine:
     def end(self, error: BaseException | None, *, has_finished: bool = False) -> None:
         """Leave the job. `error` is the exception that ends the script, if one does.
 
-        `has_finished` tells the lighthouse that the training is complete. A group that has
-        *returned* (rejoined after a failure) could train past the job's end. So the lighthouse ends
-        it once all members that started before it have finished (core/lighthouse/ending.py).
+        `has_finished` tells the lighthouse that the training is complete. The lighthouse needs that
+        to stop *returned* groups, which have rejoined after a failure. Their scripts may count
+        steps from 0 again, and would train past the job's end (core/lighthouse/ending.py).
         """
         self._last_step = self.known_step()
         if self._optimizer_hook is not None:
@@ -233,8 +237,8 @@ class Engine:
             )
             try:
                 if has_finished and self._stepper and self._stepper.has_returned_members:
-                    # The returned groups stay until this group has left. So write the checkpoint
-                    # first: if this group dies while it writes, they still hold the state.
+                    # The returned groups stay in the job until this group has left. So write the
+                    # checkpoint now: if this group dies while it writes, they still hold the state.
                     checkpoint.write_before_leaving()
             finally:
                 presence.__exit__(None, error, None)
@@ -395,7 +399,11 @@ class Engine:
         return self.presence.group_size == 1 and self.stepper.is_left_out
 
     def _handle_missing_entrance(self) -> None:
-        """Begin or sit out a step that was put off, since the script reduces or votes in it."""
+        """Stop waiting for an entrance, because the script is about to reduce or vote.
+
+        This matters only if the step was put off until an entrance that has not come. The gate then
+        decides whether this group begins the step now, or sits it out.
+        """
         must_begin = self._gate.give_up_entrance()
         if must_begin:
             self.be_in_step()
@@ -418,8 +426,9 @@ class Engine:
         self._gate.step_begins()
         if self.stepper.begin():
             self._main_rank.step_begun(self.presence, self.stepper.current_beginning())
-            # A group that was let in during the others' iteration leaves again, and enters at
-            # another step. If it stayed, its script would remain one backward pass behind theirs.
+            # The others may have let this group in while they were in the middle of an iteration.
+            # Its script starts at the top of the loop, and would stay at another place in the loop
+            # than theirs. So this group leaves the quorum again, and enters at a later step.
             if self._gate.entrances.declines_entry() and self.runs_along_now:
                 self.stepper.along.step_aside(_LET_IN_MID_ITERATION, Setback.LATE)
         self.live_state.load_late()
@@ -575,7 +584,8 @@ class Engine:
             self._main_rank.left_out()
         self.advice.step_decided(decision)
 
-        # A script that skips an update, as a GradScaler does, keeps its batch and its buffers.
+        # The script itself may skip an update, as a GradScaler does. The step's samples then count
+        # with the next step, and the modules keep their buffers as if the step had committed.
         is_skipped = bool(objection) and not decision.is_left_out
         self.uneven_passes.step_decided(is_committed=decision.committed)
         self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
@@ -636,10 +646,10 @@ class Engine:
         # without a sampler, and then that call may never come.
         self.stepper.postpones_checkpoint = False
         if presence.group_size > 1 and self.uneven_passes.may_be_uneven(decision.contributions):
-            # From now on one group may make more passes in a step than another, and so ask for more
-            # optional reductions. Groups of one rank turn those off when such a mismatch occurs
-            # (stepper.py). The ranks of a larger group could notice the mismatch at different
-            # times, so they turn optional reductions off in advance.
+            # From now on one group may make more passes in a step than another, and so call
+            # `reduce_optional` more often. A group of one rank waits until that happens, and then
+            # turns optional reductions off (stepper.py). But this group has several ranks, which
+            # could notice a mismatch at different times. So turn optional reductions off in advance.
             self.stepper.makes_optional = False
         is_first_group = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first_group)
@@ -672,6 +682,7 @@ class Engine:
         """Raise ConfigError if the optimizer would change wrapped weights before the vote.
 
         torch calls this hook before the step of every optimizer in the process, wrapped or not.
+        In a script that wraps nothing, the hook also joins the job before the first update.
         """
         is_within_backward = backward_pass_id() >= 0
         if self.has_open_step or is_within_backward:
@@ -840,7 +851,7 @@ class Engine:
         return is_main_before_first_step(self._place()) if is_main is None else is_main
 
     def is_first_in(self, quorum: Quorum) -> bool:
-        """Return whether this is the quorum's lowest-ranked group that made the last step."""
+        """Return whether this group ranks lowest of the members that made the most recent step."""
         presence = self.presence
         return self._main_rank.first_among(presence, quorum.member_ids) == presence.replica.member
 
@@ -853,8 +864,10 @@ class Engine:
         """Return the groups that share the samples out, in rank order, and this group.
 
         Each is named `replica#incarnation`. Within a step, every rank returns the groups that began
-        the step, even if one has died since. A group that runs along is not in the list. It returns
-        the last member's name as its own, so that its script makes as many passes as that member's.
+        the step, even if one has died since.
+
+        A group that runs along is not in the list. Such a group returns the list's last name as its
+        own, so that its script makes as many passes as the script of that member.
         """
         begun = self.stepper.current_beginning()
         me = begun.members[-1] if begun.is_partial else begun.member
@@ -923,11 +936,11 @@ class Engine:
             # `first_members` describes a history's first step, and a checkpoint begins a new
             # history.
             self.uneven_passes.first_members = []
+            # The checkpoint's `makes_optional` is ignored. It is False if the script made uneven
+            # passes, but the script may have been fixed since.
         else:
             self.uneven_passes.first_members = state.get("first_members", [])
             self._gate.entrances.load_state_dict(state.get("entrances", {}))
-            # A checkpoint's `makes_optional` is not loaded. It is False if the script made uneven
-            # passes, but the script may have been fixed since.
             if self._stepper is not None:
                 self._stepper.makes_optional = state.get("makes_optional", True)
         self.uneven_passes.are_announced = state.get("announces_passes", False)

@@ -7,20 +7,21 @@ A process begins with a private page that nobody reads. Its first heartbeat or s
 the agent's page, if there is an agent (`attach`). A forked child, such as a DataLoader worker, goes
 back to a private page, so that its activity cannot hide a hang of its parent.
 
-A heartbeat, or the start or end of a section, is a write of one 64-bit word. That is atomic, and so
-needs no lock.
+Three operations are frequent: a heartbeat, a section's start, and a section's end. Each writes
+its time into the page as one 64-bit word. That write is atomic, and so needs no lock.
 
 The agent learns its timeouts from past *intervals*, such as the time between two heartbeats. A
 Track (track.py) writes their count and the longest recent one into the page. The first few intervals
 are the *warm-up*, which the agent does not learn from.
 
-A signal handler that raises must not leave a heartbeat, or a section's start or end, half recorded.
-CPython runs signal handlers only at calls and in loops. These three operations therefore read the
-clock first, and then record the time by plain assignments, where no handler can run.
+The three operations also set Python attributes, such as a section's `is_open`. A signal handler
+that raises in the middle could leave a section open in Python, but closed in the page. CPython runs
+signal handlers only at calls and in loops. So each operation calls the clock first, and then uses
+plain assignments, between which no handler can run.
 
-Now and then these operations also call a Track, where a handler can run. That does no harm. A
-section's start makes the call before it marks the section as open. A section's end and a heartbeat
-make the call when their time is already in the page.
+The exception is an occasional call to a Track, in which a handler can run. That call is placed
+where an interruption does no harm. A section's start calls the Track before it marks the section as
+open. A section's end and a heartbeat call the Track after their time is in the page.
 """
 
 import functools
@@ -84,6 +85,8 @@ class Beats:
         self._lock = threading.Lock()
         # `_rows[n]` is the section that writes into row n of the page.
         self._rows: list[SectionHandle] = []
+        # The flags of each section's row (see `describe`). FLAG_OWN_TIMEOUT keeps the agent from
+        # applying a learned timeout to the UNWATCHED rows.
         self._flags_by_name: dict[str, int] = {UNWATCHED: page.FLAG_OWN_TIMEOUT}
         self._has_warned_of_names = False
         # Each thread that uses sections has its ThreadState here, as the attribute `thread`.
@@ -319,8 +322,8 @@ class Beats:
                 "name for it, without the step number"
             )
         if thread.unwatched_row_start is None:
-            # This is the thread's first unwatched section, so the thread needs an UNWATCHED row. If
-            # none is free, it stays with the dummy row, which the agent ignores.
+            # This is the thread's first unwatched section, so the thread needs an UNWATCHED row.
+            # Begin with the dummy row, which the agent ignores, in case no visible row is free.
             thread.unwatched_row_start = page.DUMMY_ROW_START
             # Other threads leave one visible row free for the main thread, which trains.
             rows_max = _VISIBLE_ROWS if thread.number == MAIN_THREAD else _VISIBLE_ROWS - 1

@@ -137,13 +137,14 @@ class JobState:
         self.are_holders_unknown = is_journal_damaged or misses_unnamed_groups
         self.strangers: dict[str, Stranger] = {}
         self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
+        # A training state is *obsolete* if the job has finished with it, or has given it up.
         self.obsolete_branches = record.closed
         self.start_step = record.start_step  # the step at which the history began
         # Despite its name, this is the id of the record. It survives a restart of the lighthouse.
         self.lighthouse = record.lighthouse
         self.epoch = record.epoch + 1
         self.seq = 0
-        # The highest quorum id issued so far, or a still higher one just after `adopt_branch`.
+        # The highest quorum id issued so far. Exception: `adopt_branch` sets this to (epoch, 0).
         self.newest = record.newest
         # The highest quorum id that the lighthouse has read, in the journal or in a Hello. A Hello
         # with a higher id may show that the record is outdated (old_record.py).
@@ -378,15 +379,16 @@ class JobState:
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # Take over the branch's ids, and then go on in a new epoch. `begin_epoch` notes the ids
-        # between the branch's newest one and the new epoch as a gap.
+        # Take over the branch's ids, and then go on in a new epoch. Suppose that the branch ends
+        # with quorum (3, 5), and the new epoch is 9. `begin_epoch` notes the ids between as a gap.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
-        # A process of another branch may still say Hello, with an id that lies in the gap. If that
-        # id were the highest that the lighthouse knows, old_record.py could take the record for
-        # outdated. To prevent this, move on to (epoch, 0), which is above the whole gap. No quorum
-        # ever has that id, since `seq` counts from 1.
+        # Later, a process of another branch may say Hello with an id from the gap, such as (3, 7).
+        # That id must not count as a sign that the record is outdated. old_record.py looks for such
+        # a sign in ids above `highest_id_seen`, so raise that field above the whole gap, to (9, 0).
+        # Raise `newest` too: the journal stores it, and a restart sets `highest_id_seen` from it.
+        # No quorum ever has the id (9, 0), since `seq` counts from 1.
         self.newest = QuorumId(self.epoch, 0)
         self.highest_id_seen = self.newest
         self.ended = False

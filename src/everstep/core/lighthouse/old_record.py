@@ -54,8 +54,9 @@ def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
     if newest is None or not _names_unknown_quorum(state, hello):
         return False
     # Build the branch that leads to `newest`: all ids up to it, except the skipped ones (`gaps`).
-    # `has_passed` says whether a branch includes a quorum id. It does not read `history`.
+    # The name of the history stays empty, since `has_passed` does not need it.
     heard_of = Branch(lighthouse=hello.lighthouse, history="", newest=newest, gaps=hello.gaps)
+    # `has_passed` says whether the branch includes a quorum id, here that of the current quorum.
     return heard_of.has_passed(served.newest)
 
 
@@ -79,10 +80,12 @@ def _names_unknown_quorum(state: JobState, hello: Hello) -> bool:
     newest = hello.report.newest
     if newest is None or state.has_issued(hello.lighthouse, newest):
         return False
-    # The record lacks this quorum. If the quorum comes from a record with another id, it is news.
-    # Otherwise it is news only if its id is above every id that the lighthouse has read in the
-    # journal, or in an earlier Hello.
-    return hello.lighthouse != state.lighthouse or newest > state.highest_id_seen
+    # The record lacks this quorum. A quorum from another record is always news.
+    is_from_other_record = hello.lighthouse != state.lighthouse
+    # Any other quorum is news only if `newest` exceeds `highest_id_seen`, the highest quorum id
+    # that the lighthouse has read in the journal or in an earlier Hello. A process that repeats its
+    # Hello thus brings the news only once.
+    return is_from_other_record or newest > state.highest_id_seen
 
 
 def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
@@ -104,17 +107,19 @@ def advance_ids_past(state: JobState, hello: Hello) -> None:
 
     The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number. The
     lighthouse issues ids of `state.epoch`, so a later epoch gives higher ids.
+
+    This function also keeps `state.highest_id_seen` up to date.
     """
     newest = hello.report.newest or QuorumId(0, 0)
     if hello.lighthouse == state.lighthouse:
         state.highest_id_seen = max(state.highest_id_seen, newest)
-        # The process's ids come from this record. The present epoch can stay unless they exceed
-        # the most recent ids that the lighthouse has issued.
+        # The process's ids come from this record. A new epoch is needed only if they exceed the
+        # most recent ids that the lighthouse has issued.
         quorum_limit = QuorumId(state.epoch, state.seq)
         round_limit = FailureRound(state.epoch, state.rounds_opened)
     else:
         # The process's ids come from another record, so they could collide with any id of the
-        # present epoch. That epoch can stay only if the process's ids are from earlier epochs.
+        # present epoch. A new epoch is needed if they belong to the present epoch or a later one.
         quorum_limit = QuorumId(state.epoch, 0)
         round_limit = FailureRound(state.epoch, 0)
     if newest > quorum_limit or hello.round > round_limit:
