@@ -81,15 +81,14 @@ class Reducer:
         # True under accelerate, where the script never sees the wrapper. A call of the module then
         # counts as a call of the wrapper.
         self.is_wrapper_hidden = False
-        # train/ddp.py loads the job's weights into the module, from another group or a checkpoint.
-        # If the module has a key that those weights lack, nothing is loaded. `differing` then lists
-        # every key that only one of the two sides has.
+        # Empty unless the job's weights, from another group or a checkpoint, did not fit the module
+        # and were not loaded. train/ddp.py then lists here the `state_dict()` keys that differ.
         self.differing: list[str] = []
         # A joiner may receive values for buffers and submodules that its script has not created
         # yet. These *late entries* wait here until the script creates them.
         self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
-        # False while the first member's weights have yet to be broadcast. The first forward pass
-        # does that, for a module that is wrapped with `init_sync` after the first step has begun.
+        # A module that is wrapped with `init_sync` after the first step has begun needs the first
+        # member's weights. This is False until the module's first forward pass broadcasts them.
         self._are_weights_shared = not (init_sync and engine.has_ever_begun)
         self._has_checked_sharding = False
 
@@ -190,16 +189,20 @@ class Reducer:
             )
 
     def _begin_step(self) -> None:
+        """Begin the step, with the module's real parameters in place.
+
+        torch.func may have replaced the parameters with temporary tensors, the *stand-ins*.
+        Beginning a step may send, load or save the weights, so the stand-ins are set aside for that
+        time. They stay if the step has begun already, or if torch.compile is tracing this call.
+        """
         if self._engine.is_between_steps and not torch.compiler.is_compiling():
-            # torch.func may have replaced the parameters with stand-ins. Beginning a step may send,
-            # load or save the state, so the real parameters are put back for that time.
             with self._stand_ins.set_aside():
                 self._engine.begin_step_for_forward()
         else:
             self._engine.begin_step_for_forward()
 
     def _fill_in_and_report_differences(self) -> None:
-        """Load the late entries that exist by now. Report it if the groups' modules differ."""
+        """Fill in late entries that the script has created. Report keys that some groups lack."""
         keys_to_report = self.differing
         if self.late_entries.are_awaited:
             self.late_entries.fill_in()
@@ -315,6 +318,7 @@ class Reducer:
         self._wait_for_averages()
 
     def end_open_pass(self) -> None:
+        """Reduce the rest of a backward pass that an exception has cut short, if there is one."""
         if self._pass is not None:
             self.average_now()
 
@@ -342,7 +346,8 @@ class Reducer:
         """
         if not self._reduces_gradients:
             return
-        # `watch` makes the same check. Making it here saves a call for each gradient.
+        # Have `_on_backward_end` called when this pass ends. `watch` ignores a pass that it knows
+        # already, so the `if` only saves a call for each gradient.
         if backward_pass_id() not in self._pass_ends.watched_ids:
             self._pass_ends.watch(self._on_backward_end)
         if self._is_sharded:
@@ -369,7 +374,8 @@ class Reducer:
 
     def _on_backward_end(self) -> None:
         """Reduce the remaining buckets, so that `backward()` returns with the averages."""
-        # With `sampler.steps()`, a step reduces only one backward pass: that of its last batch.
+        # With `sampler.steps()`, a step reduces only one backward pass: that of its final batch.
+        # A second pass for that batch is an error.
         uses_sampler_steps = self._engine.step_so_far.batches_handed_out > 0
         if uses_sampler_steps and self.passes > 0:
             raise ConfigError(
@@ -435,9 +441,11 @@ def _is_scripts_own_pass() -> bool:
 class BeforeForward:
     """The module's forward pre-hook. It calls `begin` before each pass with gradients enabled.
 
-    The hook also reports passes in eval mode to the engine. torch copies hooks along with their
-    module, but a copy must not begin steps. So in a deep copy, such as an average of the weights,
-    the hook only reports passes in eval mode. In an unpickled module it does nothing.
+    The hook also reports passes in eval mode to the engine.
+
+    A script may copy the module, for example to keep an average of the weights, and torch copies
+    the hook too. A copy must not begin steps, so there the hook only reports passes in eval mode.
+    In an unpickled module the hook does nothing.
 
     A pickled module names this class by its file, so the class must stay importable from here.
     """
@@ -460,7 +468,7 @@ class BeforeForward:
             if engine is not None:
                 engine.note_evaluation()
         if module is not self._module:
-            # This is a copy of the module. Even a shallow copy has the original's hooks.
+            # `module` is a copy, deep or shallow, of the module that this hook was made for.
             return
         # `begin` runs in eval mode too: some scripts train in that mode, to switch off dropout.
         if self._begin is not None and torch.is_grad_enabled():

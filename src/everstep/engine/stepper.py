@@ -131,7 +131,10 @@ class Stepper:
 
     @property
     def is_open(self) -> bool:
-        """Whether a reduction that needs a vote has been added since the last vote."""
+        """Whether the attempt has reduced something, and so needs a vote.
+
+        Optional reductions do not count. Any other reduction comes with a header.
+        """
         return self._begun is not None and bool(self._attempt.headers)
 
     @property
@@ -155,23 +158,24 @@ class Stepper:
 
         This joins, builds a process group and recovers as needed, and is cheap otherwise.
 
-        Exception: a follower begins at once if its leader has begun the attempt already
-        (`replica.has_leader_begun`). Suppose that the leader begins, and its script then waits for
-        the follower in a collective of the script's own. Now another member fails. This group
-        cannot enter the next quorum until that collective has ended. So if the follower waited
-        here to settle, the two ranks would wait for each other.
+        Exception: a follower begins without settling if its leader has begun the attempt already
+        (`replica.has_leader_begun`). The leader's script may be waiting for the follower in a
+        collective of the script's own. If another member fails then, this group can settle in the
+        next quorum only after that collective. A follower that waited to settle would deadlock.
         """
         if self._begun is not None:
             return False
         replica = self._replica
         if self._presence.group_size > 1 and not replica.lighthouse:
-            # A checkpoint that is due is normally saved further below, after the check whether the
-            # group leaves. But without a lighthouse, the ranks may learn at different times that
-            # their group leaves. One rank could then raise GroupDrained, while another waits for
-            # it in the save, since `state_dict()` may be a collective. So all ranks save first.
+            # A group may train alone, without a lighthouse. When such a group is asked to leave,
+            # its ranks may learn of that at different times. Saving a checkpoint may need all
+            # ranks, since `state_dict()` may be a collective. So the ranks save here, before any
+            # of them can raise GroupDrained.
             self._save_if_due()
         with self._presence.changed:
-            # Only a process without a lighthouse sets `is_leave_requested`.
+            # Stop if the group leaves the job. The machine says so with `has_left`, and a process
+            # without a lighthouse with `is_leave_requested`. Exception: despite `has_left`, a
+            # follower still begins an attempt that its leader has begun.
             if self._presence.is_leave_requested or (
                 replica.has_left and not replica.has_leader_begun
             ):
@@ -192,6 +196,7 @@ class Stepper:
     def _prepare_to_join(self) -> None:
         """Fetch a running job's weights if needed, while the others train on. Then ask to join."""
         first_weights = self.recovery.catch_up.first_weights
+        # Until now, a hook has watched for a forward pass that needs the weights before any step.
         first_weights.stop_watching()
         if self.runs_along:
             first_weights.before_joining()
@@ -226,17 +231,19 @@ class Stepper:
     def _provide_header(self, reduction: Reduction) -> None:
         """Add a header if this reduction is the first of the step, or of a backward pass."""
         headers = self._attempt.headers
-        # A bucket of gradients may carry the header along, which saves a collective. If `carry`
-        # refuses, or there is no bucket, the header becomes a reduction of its own.
-        carrier = reduction if isinstance(reduction, GradientReduction) else None
-        begins_backward = carrier is not None and self._journal.is_between_units
+        bucket = reduction if isinstance(reduction, GradientReduction) else None
+        begins_backward = bucket is not None and self._journal.is_between_units
         if not headers or begins_backward:
             header = self._add_header(is_of_backward=begins_backward)
-            if carrier is None or not carrier.carry(header):
+            # A bucket of gradients carries the header along if its dtype allows, which saves a
+            # collective. Otherwise the header becomes a reduction of its own.
+            is_carried = bucket is not None and bucket.carry(header)
+            if not is_carried:
                 self._journal.append(header)
-        elif carrier is not None:
-            # A later bucket of the pass does not send the header, but scales its result by it.
-            carrier.header = headers[-1]
+        elif bucket is not None:
+            # A later bucket of the pass sends no header. It needs the pass's header only to scale
+            # its result.
+            bucket.header = headers[-1]
 
     def _issue_if_possible(self) -> None:
         with self._presence.changed:
@@ -306,7 +313,7 @@ class Stepper:
         return decision
 
     def _add_header(self, *, is_of_backward: bool) -> StepHeader:
-        """Return a new step header. The caller must add it to the current unit."""
+        """Add a new header to the attempt, and return it. The caller must have it reduced."""
         # A partial member contributes no samples. It still calls `_contribution`, since that call
         # also tells the sampler that the batches drawn so far are being reduced.
         contribution, extra_reduction = self._contribution(is_of_backward)
@@ -410,15 +417,17 @@ class Stepper:
         except StepInterrupted as error:
             with self._presence.reporting_failure(quorum.id):
                 if isinstance(error, OperationsDiffer):
-                    # Only a group of one rank may turn optional reductions off here. The ranks of a
-                    # larger group could learn of the mismatch at different times.
+                    # The members have issued different operations. An optional reduction may be
+                    # the cause, and otherwise one script is to blame. Only a group of one rank may
+                    # turn optional reductions off here, since the ranks of a larger group could
+                    # learn of the mismatch at different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
                     blame_odd_script(
                         self._presence, self.along, self._comparison, quorum, str(error)
                     )
-                # `reporting_failure` catches this, or a StepInterrupted from the two calls above,
-                # and passes it to the machine.
+                # `reporting_failure` catches the error, and passes it to the machine. It does the
+                # same if `_give_up_optional` or `blame_odd_script` raises StepInterrupted.
                 raise
 
     def _give_up_optional(self, quorum: Quorum) -> None:
@@ -551,10 +560,10 @@ class Stepper:
         )
 
     def _first_reduction_groups(self) -> int:
-        """Count the groups in the attempt's first reduction. Return 0 if it reduced gradients.
+        """Count the groups in the attempt's first reduction, or return 0 if that was of gradients.
 
-        advice.py uses this to warn if a group is lost after the script has reduced a count, such as
-        of tokens, and before `backward()`.
+        A script may reduce a count of tokens before `backward()`. advice.py uses the result to warn
+        if a group was lost between those two reductions.
         """
         first_header = self._attempt.headers[0]
         return 0 if first_header.is_of_backward else len(first_header.contributions)

@@ -73,8 +73,8 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     goodput_min: float = GOODPUT_MIN
     # The asker would die together with the lighthouse, so it could not report LIGHTHOUSE_GONE.
     is_beside_lighthouse: bool = False
-    # The asker is one of the agents that elect the lighthouse under failover. It reports an outage
-    # at once, whatever its position (see `Answer.turn`).
+    # The asker is one of the agents that elect the lighthouse under failover. If the lighthouse
+    # dies, such a *voter* sends LIGHTHOUSE_GONE without waiting for its turn (see `Answer.turn`).
     is_voter: bool = False
     # The asker ends now, and will not ask again.
     is_last: bool = False
@@ -188,7 +188,7 @@ class Alarms:
         samples = self._samples
         if not samples or at >= samples[-1].at + SAMPLE_S:
             training_s = summary["wall_s"] - summary["lost_s"] if summary["wall_s"] else None
-            # Take the first sample only once the job has a speed, so that its start is left out.
+            # The first sample waits until the job has a speed, so that the start-up is not judged.
             if samples or summary["steps_per_s"]:
                 share = summary["training"] / summary["wanted"] if summary["wanted"] else 1.0
                 samples.append(_Sample(at, training_s, self._total_steps, share))
@@ -236,15 +236,16 @@ class Alarms:
         if first.training_s is not None and last.training_s is not None:
             goodput = max(0.0, last.training_s - first.training_s) / wall_s
             mean_group_share = statistics.fmean(sample.group_share for sample in self._samples)
-            # While 3 of 4 groups train, the goodput is at most 0.75. Multiplying it by 0.75 could
-            # count the missing group twice: `training_s` already allows for that group if the
-            # workers know the number of groups (NUM_REPLICA_GROUPS).
+            # While only 3 of 4 groups train, a second should count as 0.75 s of training. Workers
+            # count `training_s` that way only if they know the number of groups
+            # (NUM_REPLICA_GROUPS). For workers that do not know it, cap the goodput at 0.75 here.
+            # Multiplying by 0.75 instead could count the missing group twice.
             goodput = min(goodput, mean_group_share)
             if goodput < ask.goodput_min:
                 return f"the goodput was {100 * goodput:.0f} % {when}"
         if usual := summary["usual_steps_per_s"]:
             share = (last.steps - first.steps) / wall_s / usual
-            # A user who accepts a goodput below SPEED_SHARE_MIN accepts an equally low speed.
+            # A user who has lowered `goodput_min` to 0.3, say, also accepts speeds above 30 %.
             if share <= min(SPEED_SHARE_MIN, ask.goodput_min):
                 return f"the job made {100 * share:.0f} % of its usual speed {when}"
         return ""
@@ -277,9 +278,11 @@ def _resumed_title(step: int | None) -> str:
 def _position(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
     """Update the receiver's list of askers, and return this asker's position in it.
 
-    An asker that would die with the lighthouse is not listed. Voters come last, because they report
-    an outage at once, whatever their position. That leaves position 0 to another asker, so the
-    outage is reported promptly even if no voter survives.
+    The position says when the asker reports an outage of the lighthouse (see `Answer.turn`). An
+    asker that would die with the lighthouse is not listed.
+
+    A voter ignores its position, and reports an outage at once. But an outage may kill all voters.
+    So voters come last, which leaves position 0 to another asker.
     """
     askers = receiver.askers
     for asker, last in list(askers.items()):

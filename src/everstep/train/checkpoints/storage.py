@@ -23,7 +23,7 @@ from everstep.errors import ConfigError
 
 # The maximum number of tries of one call.
 TRIES_MAX = 8
-# The default for the sum of the pauses between those tries. Each is twice as long as the last.
+# The default for the sum of the pauses between those tries. The pause doubles after each try.
 RETRY_S = 4.0
 # The maximum number of entries in a folder on S3. Listing takes one request per 1,000 entries, and
 # the folder is listed for each checkpoint.
@@ -107,22 +107,23 @@ class Storage:
     def _list(self, folder: str) -> dict[str, int]:
         if "s3" in self._protocols:
             return self._list_on_s3(folder)
+        is_root = not folder
         try:
             return self._ls(folder)
         except NotADirectoryError:
-            # If a plain file has the subfolder's name, the subfolder counts as missing. In any
-            # other case the error stands.
-            if not folder or self._fs.info(self._path(folder))["type"] == "directory":
+            if is_root or self._fs.info(self._path(folder))["type"] == "directory":
                 raise
+            # A plain file has the subfolder's name, so the subfolder counts as missing.
             return {}
         except FileNotFoundError:
-            if not folder:
+            if is_root:
                 return self._list_missing_root()
-            # The parent's listing decides whether the folder exists. It also refreshes NFS's cache.
+            # The error may be wrong. If the parent's listing has the subfolder, try once more.
+            # Listing the parent also refreshes NFS's cache.
             return self._ls(folder) if self._is_listed(folder) else {}
 
     def _list_missing_root(self) -> dict[str, int]:
-        """Write a placeholder into the root folder, which was not found, and list it again.
+        """Write a placeholder into the root folder, which was not found, and list the folder again.
 
         Some storages report an empty folder as not found. So the error may mean that the folder is
         empty, or that the look-up has failed. With the placeholder in it the folder is not empty,
@@ -224,7 +225,7 @@ class Storage:
         return result
 
     def _make_folder_of(self, name: str) -> None:
-        # On an object store, if the user has mistyped the bucket, `makedirs` would create it.
+        # An object store needs no folders. There `makedirs` would even create a mistyped bucket.
         if not self._is_object_store:
             self._fs.makedirs(posixpath.dirname(self._path(name)), exist_ok=True)
 
