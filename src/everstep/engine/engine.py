@@ -649,7 +649,7 @@ class Engine:
             # From now on one group may make more passes in a step than another, and so call
             # `reduce_optional` more often. A group of one rank waits until that happens, and then
             # turns optional reductions off (stepper.py). But this group has several ranks, which
-            # could notice a mismatch at different times. So turn optional reductions off in advance.
+            # could notice a mismatch at different times. So turn optional reductions off now.
             self.stepper.makes_optional = False
         is_first_group = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first_group)

@@ -11,8 +11,8 @@ Three operations are frequent: a heartbeat, a section's start, and a section's e
 its time into the page as one 64-bit word. That write is atomic, and so needs no lock.
 
 The agent learns its timeouts from past *intervals*, such as the time between two heartbeats. A
-Track (track.py) writes their count and the longest recent one into the page. The first few intervals
-are the *warm-up*, which the agent does not learn from.
+Track (track.py) writes their count and the longest recent one into the page. The first few
+intervals are the *warm-up*, which the agent does not learn from.
 
 The three operations also set Python attributes, such as a section's `is_open`. A signal handler
 that raises in the middle could leave a section open in Python, but closed in the page. CPython runs
