@@ -7,7 +7,8 @@ the old history is given up: when all its holders are dead, or when the operator
 rule G8 of docs/protocol.md.
 
 In this file, *members* are those in `JobState.known_members`: the members of the current quorum,
-and also the joiners that are proposed for the next quorum.
+and also the joiners that are proposed for the next quorum. A *stranger* is a process that is
+outside of the quorum, and says that it holds training state.
 """
 
 from collections.abc import Sequence
@@ -38,8 +39,9 @@ JOB_FINISHED = Refused(
 GIVEN_UP = (
     "the operator gave up the state that this group holds: start it again, from its checkpoint"
 )
-# A Cause says why a member is suspected of having failed. These four causes show that the member
-# has gone, and is not merely silent, slow or faulty.
+# A Cause says why a member is suspected of having failed. These four point to a dead process,
+# rather than a silent, slow or faulty one. PROCESS_EXITED and LEFT prove the death. LINK_CLOSED and
+# SUPERSEDED (a newer process of the member's group has said Hello) only make it likely.
 SIGNS_OF_DEATH = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
 
 
@@ -92,7 +94,7 @@ class Founding:
             return []
         # After a damaged journal, it is unknown which groups hold training state. But once every
         # group of the job waits as a joiner, it is clear that none does.
-        if state.are_holders_unknown and self._has_everybody_begun_anew():
+        if state.are_holders_unknown and self._are_all_groups_joiners():
             state.are_holders_unknown = False
         if self._joiners and self._may_anybody_hold_state():
             self._deadline = None
@@ -138,7 +140,7 @@ class Founding:
         self._expected_replicas = 0
         self._min_replicas = self._state.config.min_replicas
 
-    def _has_everybody_begun_anew(self) -> bool:
+    def _are_all_groups_joiners(self) -> bool:
         """Return whether all `expected_replicas` groups are here as joiners without state."""
         newest = self._roster.of(next(reversed(self._joiners))) if self._joiners else None
         return newest is not None and 0 < newest.hello.expected_replicas <= len(self._joiners)
@@ -157,7 +159,6 @@ class Founding:
             return way_out.JUST_BEGUN
         if text_about_missed := way_out.describe_missed(state, now):
             return f"{text_about_missed}. Nothing begins beside them"
-        # A *stranger* is a process that is outside of any quorum, and says that it holds state.
         if state.strangers:
             return "the lighthouse is learning about the job from the groups that hold its state"
         return (
@@ -169,11 +170,11 @@ class Founding:
     def abandon_lost_history(self) -> list[Effect]:
         """Give up a history if all members with its state are dead and a group waits (rule G8).
 
-        Silence is not enough, because a member that cannot be reached may still be training.
+        A silent member does not count as dead, because it may still be training.
         """
         state = self._state
-        # It is too early to judge until a failure round is open and has all its answers. And
-        # without a quorum that has members, there is nothing to give up.
+        # Judge only when a failure round is open and has all its answers. There must also be a
+        # quorum with members to give up.
         if (
             state.round is None
             or state.round.unanswered
@@ -184,9 +185,11 @@ class Founding:
         if not self._has_every_member_lost_state():
             return []
         stateless = self._stateless_members()
-        # Keep the history while nobody is here to go on with the job. Joiners and stateless members
-        # could found a new history. A stranger could continue from the state that it holds.
-        if not self._joiners and not stateless and not state.strangers:
+        # Dropping the dead quorum is of use only if somebody is here to take its place. Joiners and
+        # stateless members can found a new history. Or the quorum that a stranger has trained in
+        # can become the current one (strangers_quorum.py).
+        can_somebody_take_over = bool(self._joiners or stateless or state.strangers)
+        if not can_somebody_take_over:
             return []
         # Record that the members' groups hold no training state any more. Exception: a group still
         # holds state if one of its processes is a stranger.
@@ -199,7 +202,7 @@ class Founding:
 
     def _has_every_member_lost_state(self) -> bool:
         """Return whether each member either is alive without state, or counts as dead."""
-        # The joiners' group names are collected only when first needed.
+        # The names of the joiners' groups. The loop collects them when it first needs them.
         joining_groups: OrderedSet[str] = OrderedSet()
         for member in self._state.known_members:
             cause = self._state.suspects.get(member)
@@ -207,9 +210,8 @@ class Founding:
                 continue
             if cause not in SIGNS_OF_DEATH:
                 return False
-            # The member's link has closed, or a newer process of its group has said Hello. Neither
-            # proves a death. The member counts as dead only if a new process of its group waits to
-            # join.
+            # The cause is LINK_CLOSED or SUPERSEDED, so the death is likely but not proven. Such a
+            # member counts as dead only if a new process of its group waits to join.
             if not joining_groups:
                 joining_groups = OrderedSet(joiner.replica_id for joiner in self._joiners)
             if member.replica_id not in joining_groups:
