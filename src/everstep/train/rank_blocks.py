@@ -51,7 +51,8 @@ class RankBlocks:
         self._stale_batches = 0
         # The blocks whose batches the script has been given, and which are not committed yet.
         self.used: list[list[int]] = []
-        # How many blocks at the start of `used` have had their gradients reduced.
+        # How many blocks at the start of `used` have had their gradients reduced. `step_decided`
+        # resets this count. If a GradScaler skips an update, `step_decided` is not called.
         self._reduced_blocks = 0
 
     # ---- this rank's part of a step
@@ -84,14 +85,14 @@ class RankBlocks:
         slot = groups.index(me) * share.total + share.number
         slots = len(groups) * share.total
         have_slots_changed = (slot, slots) != (self._slot, self._slots)
-        # A GradScaler may skip an update after the gradients were reduced. The engine aborts such a
-        # step, but does not call `step_decided` here. So the step's blocks stay in `used`, and
-        # normally commit with the next step.
-        #
-        # The exception is a change of the slots before that next step, as when a group joins. The
-        # new member has no blocks from the skipped step, so this rank would be ahead of it. In that
-        # case the blocks are dropped, and are drawn again.
-        if self._reduced_blocks and have_slots_changed:
+        # A rare case:
+        # 1. A step's gradients are reduced, and then a GradScaler skips the update.
+        # 2. The step's blocks stay in `used`, so that they can commit with the next step.
+        # 3. Before the next step a group joins, which changes the slots.
+        # This rank would now commit more blocks than the new member, which had no part in the
+        # skipped step. To prevent that, drop the blocks. They will be drawn again.
+        has_reduced_blocks = self._reduced_blocks > 0
+        if has_reduced_blocks and have_slots_changed:
             self.used.clear()
             self._reduced_blocks = 0
         self._slot = slot
@@ -106,14 +107,16 @@ class RankBlocks:
         batches 0 and 1 belong to the step at hand, and batches 2 and 3 to the next step.
         """
         step_blocks = self._progress.step_blocks(self._slots, self.share)
-        # If the step has no block for this rank's slot, the rank repeats another slot's batch.
+        # If the step has no block for this rank's slot, the rank repeats another slot's batch. With
+        # 2 blocks and 3 slots, slot 2 repeats the batch of slot 0.
         slot = self._slot % step_blocks
         number_in_stream = block_number(number, slot, self._slots, step_blocks)
         return self._progress.stream.block(number_in_stream, self._progress.batch_size)
 
     def _is_beyond(self, number: int, epoch: int) -> bool:
-        """Return whether this rank's batch of that number belongs to an epoch after `epoch`."""
-        steps_ahead = number // max(1, self.local_blocks)
+        """Return whether batch `number`, as in `_draw`, belongs to an epoch after `epoch`."""
+        batches_per_step = max(1, self.local_blocks)
+        steps_ahead = number // batches_per_step
         return self._progress.epoch_of_step(steps_ahead, self._step_blocks) > epoch
 
     def is_at_end(self, epoch: int) -> bool:
@@ -161,8 +164,8 @@ class RankBlocks:
         """Prepare for a new iterator of the loader, which has fetched nothing yet."""
         self._prefetched.clear()
         self._stale_batches = 0
-        # The script may have left its previous loop by `break`, and still hold a batch. If it has
-        # not begun to train on that batch, forget the batch, so that it is drawn again.
+        # The script may have left its previous loop by `break`, and still hold a batch. If training
+        # on that batch has not begun, forget the batch, so that it is drawn again.
         if not self._engine.has_begun_batch:
             self.used.clear()
         self._drop_reassigned()
@@ -206,9 +209,10 @@ class RankBlocks:
         The engine calls this when it reduces gradients. In the result, `draws` says how many of
         this rank's blocks commit with the step. `weight` is this rank's weight in the average:
 
-        - In a loop over `sampler.batches()` it is 1.
-        - In a loop over `sampler.steps()` it is the number of this rank's batches in the step.
-        - Exception: in either loop it is 0 if the step has no block for this rank's slot.
+        - If the script loops over `sampler.batches()`, the weight is 1.
+        - If the script loops over `sampler.steps()`, the weight is the number of batches that this
+          rank has in the step.
+        - Exception: in either loop the weight is 0 if the step has no block for this rank's slot.
         """
         self._reduced_blocks = len(self.used)
         if not self.used:

@@ -35,8 +35,8 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
     if state.current is None:
         # There is no quorum. The job waits for the groups in `state.missed`, which may hold state.
         missed = {name: entry.since for name, entry in state.missed.items()}
-        # A stranger is a group that has said Hello with state, and was told to wait. It is here as
-        # long as it keeps repeating its Hello. It is missed once it falls silent.
+        # A stranger is a group that has said Hello with state, and was told to wait. A stranger
+        # that keeps repeating its Hello is present (`is_here`). One that falls silent is missed.
         for name, stranger in state.strangers.items():
             if stranger.is_here(now):
                 missed.pop(name, None)
@@ -64,17 +64,19 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
         if has_holder_answered and not is_answer_needed:
             continue
         # The job needs this member, for its answer or for its state. It is missed in two cases:
-        # 1. It has never connected to this lighthouse, and so still has a return deadline.
-        # 2. It is a suspect, and the round has all the answers that it waits for. Before that, an
-        #    answer may yet come from a member with the state, and let the job go on.
+        # 1. The member has never connected to this lighthouse. `return_deadlines` lists such
+        #    members, each with the time by which it must connect.
+        # 2. The member is a suspect, and the round waits for no more answers. While answers are
+        #    outstanding, one of them may show that another member has the state.
         has_never_connected = member in state.return_deadlines
         is_suspect = cause is not None
         are_all_answers_in = not state.round.unanswered
         if has_never_connected or (is_suspect and are_all_answers_in):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
-            # Usually the member is missed since it fell silent. But a suspect whose training hangs
-            # still sends heartbeats. Such a suspect is missed since the round opened.
+            # The time at which a member went missing is usually the time of its latest message.
+            # Exception: a suspect whose training hangs still sends heartbeats. For such a suspect,
+            # take the time at which the round opened.
             missed[member.replica_id] = min(heard_at, state.round.opened_at)
     return missed
 
@@ -87,8 +89,9 @@ def _has_newer_joiner(state: JobState, member: MemberId) -> bool:
     is_newer_process_connected = state.roster.is_replaced(member)
     if not is_newer_process_connected:
         return False
-    # Being connected is not enough: a process that falls silent is removed from `state.joiners`.
-    return state.roster.groups[member.replica_id].member in state.joiners
+    # The newer process may be connected, but have fallen silent. Then it is no longer a joiner.
+    newer_process = state.roster.groups[member.replica_id].member
+    return newer_process in state.joiners
 
 
 def has_just_begun(state: JobState, now: float) -> bool:
@@ -103,7 +106,7 @@ def has_just_begun(state: JobState, now: float) -> bool:
             # The lighthouse cannot tell which groups hold the state, as after a damaged journal. So
             # it waits even if no group is missed by name.
             return True
-        # Groups have to find this lighthouse only if it succeeds an earlier one. The job's first
+        # Groups have to find this lighthouse only if it replaces an earlier one. The job's first
         # lighthouse has the epoch 1, and a successor normally has a higher epoch. If the journal is
         # lost, the only sign of a successor is that groups arrive with state, as strangers.
         is_successor = state.epoch > 1 or bool(state.strangers)
