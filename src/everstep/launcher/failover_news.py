@@ -35,12 +35,14 @@ log = logging.getLogger("everstep.launcher")
 def log_which_node_is_needed(settings: JobSettings) -> None:
     """Log whether a job of replica groups depends on one node. Call this when the job starts."""
     meeting = settings.meeting
+    # `endpoints` has the addresses at which an agent runs the lighthouse for other nodes.
     if not meeting.endpoints:
         # Either the lighthouse runs outside of the agents, or this is the job's only node.
         if settings.options.failover and meeting.lighthouse is not None:
             log.info("failover is off, since this job has a lighthouse of its own")
         return
-    # With failover the answer depends on the current voters, so CouncilNews logs it.
+    # The message below is for a job of several nodes without failover. With failover, the answer
+    # depends on the current voters, so CouncilNews logs it.
     if meeting.is_alone or meeting.failover is not Failover.OFF:
         return
     remedy = "give --failover on three or more nodes"
@@ -66,8 +68,9 @@ class CouncilNews:
         self._target = target
         # The job's entry in link/known_nodes.py. It is written again whenever the voters change.
         self._known = known
-        # Normally False. While it is True, nothing is logged and no voter is stored.
-        # launcher/failover.py sets it for as long as the job has no failover yet.
+        # A job may begin without replica groups, and get failover only if it restarts as groups.
+        # Until that restart, launcher/failover.py keeps this True: nothing is logged, and no voter
+        # is stored.
         self.is_quiet = False
         self._leader: Peer | None = None
         self._voters: tuple[Peer, ...] = ()

@@ -82,14 +82,16 @@ class Incidents:
     def _missing_agent_means_dead_node(self, member: MemberId) -> bool:
         """Return whether to take the member's node for dead, given that its agent was not found.
 
-        The agent is looked up by the workers' names. If the member has said Hello to this
-        lighthouse, those names are current, so the node counts as dead.
+        The agent was looked up by the names of the member's workers. There are three cases:
 
-        Otherwise the names come from the journal, and prove nothing: a living agent may have
-        restarted the workers under new names.
-
-        Exception: a failover is most likely caused by a dead node. So after a failover the node
-        counts as dead, unless agents have since reported all the member's workers as running.
+        - The member has said Hello to this lighthouse. The names come from that Hello and are
+          current, so the node counts as dead.
+        - The lighthouse has restarted, and the member has not reconnected. The names come from the
+          journal, and a living agent may have restarted the workers under new names. So the node
+          does not count as dead.
+        - As in the second case, but the restart was a failover, whose likeliest cause is a dead
+          node. The node counts as dead if one of the workers has had no report from an agent since
+          the failover. successor.py keeps such members in `agent_not_heard_from`.
         """
         has_said_hello = self._roster.of(member) is not None
         is_silent_since_failover = member in self._book.agent_not_heard_from
@@ -129,11 +131,12 @@ class Incidents:
         }
         failed_groups = {failed.group for failed in self._pending_failures}
         is_anybody_left = bool(connected - failed_groups)
+        # The book's `workers_of` has one key for each connected agent: that agent's link.
         agent_links = tuple(self._book.workers_of.keys())
         for failed in self._pending_failures:
             about_others = self._aftermaths.pop(failed.group, _Aftermath()).how_others_went_on
             is_other_group_connected = bool(connected - {failed.group})
-            # If a round is still open here, it cannot be decided, and the other groups wait.
+            # A round that is still open has turned out undecidable (see `_is_outcome_known`).
             if round_ is not None and is_other_group_connected:
                 about_others = f"others wait: {round_.why_undecided}"
             elif not is_anybody_left:
