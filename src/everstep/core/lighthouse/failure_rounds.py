@@ -179,7 +179,8 @@ class FailureRounds:
         if member in state.stuck:
             # Its training thread makes no progress. Only its link thread has answered.
             return []
-        # Check whether all members are suspects, before the suspicion against this one is cleared.
+        # If all members have fallen silent together, `silent` lists the others that may yet answer.
+        # Usually it is empty. It must be computed while `member` is still a suspect.
         silent = self._others_if_all_silent(member)
         if member in state.known_members:
             out += clear_suspicion(state, member, "it answered the round")
@@ -244,17 +245,19 @@ class FailureRounds:
         """Return the suspects that the round should wait for, now that `member` has answered.
 
         Usually there are none. But all members may fall silent at once, because the network fails,
-        or because the Notice waits for the journal's disk. They all become suspects. When the first
-        of them answers, the others may soon answer too. The result is then those others that are
-        merely unheard and still connected.
+        or because a slow write of the journal holds up the Notice. They all become suspects. When
+        the first of them answers, the others may soon answer too. The result is then those others
+        that are merely unheard and still connected.
 
-        A joiner's answer does not count as that first answer, since the joiner was never silent.
+        If `member` is a joiner, the result is empty. A joiner was never silent, so its answer is no
+        sign that the members are coming back.
         """
         state = self._state
         if state.current is None or not state.is_current(member):
             return []
+        # This method runs for every answer, so a cheap test comes before the loops over all
+        # members. With 8 members, 2 suspects and 1 departed, at least 5 members are not silent.
         if len(state.suspects) + len(state.departed) < len(state.current.members):
-            # Fast path: every answer gets here, so it must not iterate over the members.
             return []
         staying = [m for m in state.current.member_ids if m not in state.departed]
         if any(m not in state.suspects for m in staying):
@@ -321,7 +324,10 @@ class FailureRounds:
         return any(map(is_connected, may_return(self._state)))
 
     def _judge_paths(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
-        """Suspect the members that must be left out because another member cannot reach them."""
+        """Suspect the members that must be left out because of a broken path.
+
+        A *broken path* is a pair of members that cannot reach each other. One of the two must go.
+        """
         state = self._state
         assert state.round is not None
         assert state.current is not None

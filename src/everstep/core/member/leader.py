@@ -11,8 +11,8 @@ rules of replica.py for the whole group:
     heartbeat, Hello                    is sent only while no rank is silent (vouching.py)
     Goodbye                             is sent when the script has ended on all ranks
 
-The ranks' messages are in group_messages.py. A report names its quorum, step and attempt, so that a
-late report changes nothing.
+The *barrier* is the first collective of a new quorum. The ranks' messages are in group_messages.py.
+A report names its quorum, step and attempt, so that a late report changes nothing.
 
 The machine does no I/O, but returns effects for its caller to carry out: Send goes to the
 lighthouse, Tell goes to the followers, and Sever aborts collectives.
@@ -161,6 +161,7 @@ class Leader(Replica):
         """Whether to tell the followers to end their scripts. They get this as `View.has_left`."""
         has_own_script_ended = LEADER_RANK in self._reports[Leave]
         if has_own_script_ended:
+            # The followers end when the leader's script has ended.
             return True
         # The followers also end once the group has left the job. Exception: a vote that is still on
         # its way may yet commit the step, so the followers must stay until that vote has ended.
@@ -169,6 +170,8 @@ class Leader(Replica):
     @property
     def _is_vote_on_its_way(self) -> bool:
         """Whether the group has cast a vote that has neither ended nor failed."""
+        # The group is *frozen* while a failure round runs. It is *in doubt* when it has reported a
+        # failure itself, and awaits the lighthouse's decision.
         has_failed = self.is_frozen or self.is_in_doubt
         return self.phase is Phase.VOTING and not has_failed and not self._is_comparing
 
@@ -289,9 +292,11 @@ class Leader(Replica):
                 return quorum_id == self._quorum_id
             case UnitReduced(quorum_id, unit):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
-                # A unit counts only while the group is in the job. After the group has left, the
-                # followers' scripts stop waiting for the unit, and the leader's script must not go
-                # on alone with the unit's results.
+                # The scripts get a unit's results once the unit is counted. There are two cases in
+                # which it must not be counted:
+                # - The group is frozen. It keeps the count that it has until the failure round ends.
+                # - The group has left the job. The followers' scripts then stop waiting for the
+                #   unit, and the leader's script must not go on alone with the results.
                 may_count = not self.is_frozen and not self.has_left
                 # `self.units` counts the attempt's complete units, and so is the next one's number.
                 return is_current and unit == self.units and may_count
@@ -316,9 +321,9 @@ class Leader(Replica):
                 # Only the leader's report has `claims`: what each member says about its state.
                 return super().receive(reports[LEADER_RANK], now)
             case StateRecovered():
-                # `lineage` is None while the group has yet to recover.
                 if self.lineage is not None:
-                    # The group has its state already, and must not apply a fetched one over it.
+                    # A group with a lineage has its training state already. It must not apply a
+                    # fetched state over that one.
                     return []
                 # If replica.py accepts the event, it sets the lineage. That is the sign for every
                 # rank to apply what it has fetched. The followers get the lineage in the next View.

@@ -25,15 +25,19 @@ _WENT_ON_WITHOUT = "the others went on without this node, since nothing was hear
 
 
 class ReturnWindow:
-    """The first `return_timeout_s` of a rendezvous, in which the nodes of its last round return.
+    """Gives the nodes time to reconnect after a restart of the lighthouse.
 
-    The rendezvous waits for them only if a restart becomes known in this time: from the setting
-    `has_run_before`, or from a node's hello.
+    The window opens when the lighthouse sets up the rendezvous, and lasts `return_timeout_s`. If
+    the rendezvous learns in this time that the lighthouse has restarted, it waits for its earlier
+    nodes until the window ends. It learns of a restart from `config.has_run_before`, or from a
+    node's hello.
     """
 
     def __init__(self) -> None:
+        # When the window ends, whether or not the rendezvous waits for nodes.
         self._ends_at = 0.0
-        # This is set only while nodes are awaited, and no round is formed meanwhile.
+        # When the wait for the nodes ends, or None if the rendezvous is not waiting for them.
+        # No new round is formed during the wait.
         self.deadline: float | None = None
 
     def open(self, config: RendezvousConfig, now: float) -> None:
@@ -102,8 +106,8 @@ class Restoration:
         """Put a node back into the round that it claims to be in, or tell it that it is out."""
         out: list[Effect] = []
         is_from_before_restart = last.round.life != self._config.life
-        # Restore the reported round if it may still be running. The rounds with numbers up to
-        # `highest_ended_number` are over, for example because a node has asked for the next one.
+        # The rounds with numbers up to `highest_ended_number` are over, for example because a node
+        # has asked for the next one. A round with a higher number may still be running.
         if is_from_before_restart and last.round.n > self._rounds.highest_ended_number:
             out += self._restore(last)
         # The node has a place if the current round is the reported one, and its old rank is free.
@@ -143,7 +147,8 @@ class Restoration:
         This is for a node whose round `last` is over. The rank is noted only while the next round
         is FORMING, and only if no node has reported a newer round from before the restart.
         """
-        if self._round.stage is not Stage.FORMING or last.round.life == self._config.life:
+        is_from_before_restart = last.round.life != self._config.life
+        if self._round.stage is not Stage.FORMING or not is_from_before_restart:
             return
         if last.round.n > self._pre_restart_number:
             # This node knows a newer round, so forget the ranks that were noted for an older one.
