@@ -2,7 +2,7 @@
 
 As under torch's DDP, each group has buffers of its own from one forward pass to the next, and
 `step()` leaves them alone. Of the groups that contributed to the most recent step, the one with the
-lowest rank is the *first group*. A group that has just rejoined is therefore never the first. The
+lowest rank is the *first group*. (A group that has just rejoined has not contributed yet.) The
 first group's buffers reach the others in two ways:
 
     sent     A forward pass that trains begins with a broadcast of the current buffers, which are
@@ -12,8 +12,8 @@ first group's buffers reach the others in two ways:
              later, before a forward pass that cannot broadcast.
 
 The *wrapper* is es.DistributedDataParallel, and the *inner module* is the module that it wraps.
-The wrapper makes the broadcast before a pass, and waits in it for all ranks of all groups. These
-forward passes cannot broadcast, and use the kept values instead:
+The wrapper makes the broadcast before a pass. The broadcast waits for all ranks of all groups. The
+following kinds of forward pass cannot broadcast, and use the kept values instead:
 
 - A validation through the wrapper. One group may run it alone.
 - A pass in a group whose ranks hold different parts of the model. They may be pipeline stages,
@@ -81,7 +81,7 @@ class _Step:
 
     # This rank's values before the first pass that trained. They are restored if the step aborts.
     rollback: torch.Tensor | None = None
-    # Whether the next pass broadcasts. As in torch's DDP, a pass in `no_sync()` makes this False.
+    # Whether the next pass broadcasts. As in torch's DDP, it is False after a pass in `no_sync()`.
     sends_next: bool = True
     # A forward pass of this step has broadcast the buffers.
     has_sent: bool = False
@@ -162,8 +162,8 @@ class SharedBuffers:
         """Whether this pass is in training mode without gradients, as in reinforcement learning.
 
         Such a *rollout* changes the buffers. Under torch's DDP the next training pass sees those
-        changes, since DDP skips the broadcast after a pass without gradients. `_write_broadcast`
-        and `_prepare_without_broadcast` imitate that.
+        changes, since DDP skips the broadcast after a pass without gradients. This class also tries
+        to preserve a rollout's changes, in `_write_broadcast` and `_prepare_without_broadcast`.
         """
         return self._module.training and not torch.is_grad_enabled()
 
@@ -208,12 +208,12 @@ class SharedBuffers:
     def _write_broadcast(self, snapshot: torch.Tensor) -> None:
         """Write a broadcast's values into the module.
 
-        Exception: right after a rollout, the buffers in `self._small` are skipped, so that they
-        keep the rollout's changes. They have already received the first group's values before the
-        rollout, from `self._kept`.
+        Exception: right after a rollout, skip the small buffers (`self._small`), so that the
+        rollout's changes to them survive. They can do without this broadcast, because they got the
+        first group's kept values just before the rollout.
 
-        The other buffers are overwritten, and lose the rollout's changes. `self._kept` often holds
-        only the small buffers, so the other buffers get the first group's values only here.
+        The remaining buffers, such as large ones, are often left out of the kept values (see
+        `before_vote`). They need this broadcast, even though it overwrites a rollout's changes.
         """
         skipped_places = self._small.places if self._follows_rollout else ()
         self.all.write(snapshot, skipped={place.name for place in skipped_places})

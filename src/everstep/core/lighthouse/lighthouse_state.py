@@ -104,7 +104,7 @@ class JobState:
     """
 
     # Whether this lighthouse began without a quorum in its record, although some group might hold
-    # state. That happens after a damaged journal, for example. `begin` sets this.
+    # state. That happens after a damaged journal, for example. The method `begin` sets this.
     has_lost_quorums = False
     # The groups that are alive are expected to connect by this time. `begin` sets this too.
     returns_due_at = 0.0
@@ -144,7 +144,7 @@ class JobState:
         self.lighthouse = record.lighthouse
         self.epoch = record.epoch + 1
         self.seq = 0
-        # The highest quorum id issued so far. Exception: `adopt_branch` sets this to (epoch, 0).
+        # The highest quorum id issued so far. (`adopt_branch` may set it higher.)
         self.newest = record.newest
         # The highest quorum id that the lighthouse has read, in the journal or in a Hello. A Hello
         # with a higher id may show that the record is outdated (old_record.py).
@@ -200,9 +200,11 @@ class JobState:
         """Skip the epochs and incarnations that may have been issued since this record was written.
 
         The record may be an old copy that somebody has restored, and nobody knows how many ids were
-        issued after it. The clock gives a safe bound. `ids_above` is the number of seconds since a
-        fixed date. A job uses less than one epoch a second, so all earlier epochs are at most that
-        number. Likewise, a job uses fewer than INCARNATIONS_RESERVED incarnations a second.
+        issued after it. The clock gives a safe bound.
+
+        `ids_above` is the number of seconds since a fixed date. A job uses less than one epoch a
+        second, so every epoch used so far is at most `ids_above`. Likewise, a job uses fewer than
+        INCARNATIONS_RESERVED incarnations a second.
         """
         ids_above = self.config.ids_above
         self.epoch = max(self.epoch, ids_above + 1)
@@ -379,18 +381,19 @@ class JobState:
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # Take over the branch's ids, and then go on in a new epoch. Suppose that the branch ends
-        # with quorum (3, 5), and the new epoch is 9. `begin_epoch` notes the ids between as a gap.
+        # Take over the branch's ids, and then go on in a new epoch. `begin_epoch` notes a gap: the
+        # ids between the branch's end and the new epoch.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
-        # Later, a process of another branch may say Hello with an id from the gap, such as (3, 7).
-        # That id must not count as a sign that the record is outdated. old_record.py looks for such
-        # a sign in ids above `highest_id_seen`, so raise that field above the whole gap, to (9, 0).
-        # Raise `newest` too: the journal stores it, and a restart sets `highest_id_seen` from it.
-        # No quorum ever has the id (9, 0), since `seq` counts from 1.
-        self.newest = QuorumId(self.epoch, 0)
-        self.highest_id_seen = self.newest
+        # This id is only a bound. No quorum ever gets it, since `seq` counts from 1.
+        above_gap = QuorumId(self.epoch, seq=0)
+        # A Hello with an id above `highest_id_seen` can make the lighthouse drop its quorums as
+        # outdated (old_record.py). A process of another branch may come later with an id from the
+        # gap, and that id must not undo the adoption.
+        self.highest_id_seen = above_gap
+        # A restarted lighthouse takes its `highest_id_seen` from the journal's copy of `newest`.
+        self.newest = above_gap
         self.ended = False
         self.is_state_given_up = False
         self.start_step = 0
@@ -418,8 +421,8 @@ class JobState:
     def raise_incarnations(self, taken: int) -> None:
         """Make new incarnations exceed `taken`, which some process already has.
 
-        A lost record may have assigned still higher ones. So this also skips to the bound that the
-        clock gives, as `_skip_ids_that_may_be_used` does.
+        A lost record may have assigned still higher ones. So new incarnations also exceed a bound
+        that is computed from the clock. `_skip_ids_that_may_be_used` explains that bound.
         """
         floor = max(taken, self.config.ids_above * INCARNATIONS_RESERVED)
         self._last_incarnation = max(self._last_incarnation, floor)

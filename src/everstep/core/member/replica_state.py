@@ -139,10 +139,10 @@ class ReplicaState:
         # How often it has lost its state.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # When a member reports that it has no state, the lighthouse assumes that the member has
-        # never voted, and therefore that its quorum has committed no step. This flag tells the
-        # lighthouse not to assume that. The flag is set in two cases:
-        # - The member has run along, and a partial member votes without having the state (P1).
+        # Normally, a member without state has never voted in its quorum. A commit needs all votes,
+        # so the lighthouse concludes that the quorum has committed no step. This flag warns the
+        # lighthouse of the two exceptions:
+        # - The member has run along. A partial member votes without having the state (P1).
         # - The member has voted, and then dropped its state because its weights differed.
         self.may_have_voted_without_state = False
 
@@ -363,7 +363,7 @@ class ReplicaState:
         )
 
     def _move_to_vote(self, quorum: Quorum) -> Move:
-        """Return Vote, or Wait if the quorum is too small to commit and no other is proposed."""
+        """Return the move for a script that wants its step decided: usually Vote, else Wait."""
         # If a failure interrupts a vote, the member may have to vote again. It then repeats its yes
         # or no, however few members are left. So only an attempt's first vote checks the size.
         is_first_vote = self.vote is None
@@ -468,11 +468,11 @@ class ReplicaState:
         """Return the heartbeat to send now."""
         stopwatch = self.stopwatch
         if self._link.next_beat_at is not None:
+            # A heartbeat that is long overdue tells the stopwatch that the process was paused.
             stopwatch.note_heartbeat(self._link.next_beat_at, now)
         if not self.holds_state:
-            # Each heartbeat postpones `_recovery_until`, for as long as any rank of this group
-            # lacks the state. Once all ranks have the state, the report on the fetch is therefore
-            # repeated for about REPORT_REPEAT_S more.
+            # While a group fetches the state, its heartbeats report how the fetch is going. They
+            # repeat the final report for about REPORT_REPEAT_S after the group has got the state.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None
@@ -602,7 +602,11 @@ class ReplicaState:
         self._proposals.note_entered(quorum.id)
 
     def _resolve(self, quorum_id: QuorumId, change: MembersChange) -> Quorum | None:
-        """Return the quorum that `change` describes, or None if its base is no longer kept."""
+        """Return the quorum that `change` describes.
+
+        The lighthouse may send only the difference from an earlier quorum, the *base*. Return None
+        if this member no longer keeps the base.
+        """
         base = self._recall(change.base) if change.base is not None else None
         if change.base is not None and base is None:
             return None
@@ -617,14 +621,11 @@ class ReplicaState:
         self._known_quorums[quorum.id] = quorum
 
     def _recall(self, quorum_id: QuorumId) -> Quorum | None:
-        """Return the member list of this quorum, or None if it is no longer kept.
-
-        After any Hello, the lighthouse may use the member's current quorum as a base. But many
-        proposals during one step can push that quorum out of `_known_quorums`. So this method also
-        looks at `self.quorum`.
-        """
+        """Return the member list of this quorum, or None if it is no longer kept."""
         if quorum_id in self._known_quorums:
             return self._known_quorums[quorum_id]
+        # Many proposals during one step can push the member's own quorum out of `_known_quorums`.
+        # The lighthouse may still use that quorum as a base, if a Hello has named it.
         is_own = self.quorum is not None and self.quorum.id == quorum_id
         return self.quorum if is_own else None
 
