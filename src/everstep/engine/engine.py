@@ -334,8 +334,9 @@ class Engine:
 
     def _open_checkpoints(self) -> None:
         if self.live_state.has_checkpointer:
-            # If the workers were started as one world and each holds the whole model, this has the
-            # agent restart them as replica groups.
+            # The agent may have started the workers as one torch.distributed world. Have the agent
+            # restart them as replica groups before they open the checkpoints. Exception: the call
+            # does nothing if the workers might hold different parts of the model.
             self.holdings.ask_for_groups()
         self.live_state.checkpoints.open(*self.group_place())
         self._last_step = self.live_state.checkpoints.newest() or self._last_step
@@ -355,7 +356,10 @@ class Engine:
         self.be_in_step()
 
     def current_step_as_entrance(self) -> int:
-        """Return `current_step()`. If this call is the loop's condition, joiners enter here."""
+        """Return `current_step()` to the script, and note whether the call is an entrance.
+
+        It is an entrance if it is a loop's condition, as in `while manager.current_step() < 1000`.
+        """
         may_be_entrance = self._presence is not None and not self.has_open_step
         if may_be_entrance and self._gate.entrances.is_condition():
             self._gate.entrances.note_entrance()
@@ -455,12 +459,14 @@ class Engine:
         return self.known_step()
 
     def ends_loop(self, is_over: bool) -> bool:
-        """Return whether a loop ends here. `is_over` is True if this group's own count says so.
+        """Return whether the script's loop ends here.
 
-        If this group's latest step has committed, its count is the job's. The loop then ends
-        without a word to the other groups, which may have left, or be busy after their loop.
-        Otherwise the count may be outdated. This then returns False, so that the caller begins a
-        step, which brings the group up to date.
+        `is_over` says that no steps or batches are left, as far as this group knows. If the group's
+        latest step has committed, its knowledge is up to date. The loop then ends without a word to
+        the other groups, which may have left, or be busy after their loop.
+
+        If that step has not committed, `is_over` may be outdated. This then returns False, so that
+        the caller begins a step, which brings the group up to date.
         """
         if not is_over or not self._did_last_step_commit:
             return False
@@ -619,8 +625,8 @@ class Engine:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
         self._handle_missing_entrance()
         # After a transfer, the received state is kept for parts that the script registers late.
-        # Drop that state now, and raise if a part is still not registered. A group that runs along
-        # or sits out gets no error, since it may register the part later.
+        # Drop that state now, and raise if it has a part that the script has still not registered.
+        # A group that runs along or sits out gets no error, since it may register the part later.
         self.live_state.drop_recovered(may_lack_parts=self._gate.sits_out or self.runs_along_now)
         self._gate.step_made(turn)
         # Warn of a loop like `for step in range(1000)`, if this process began after step 0.
@@ -693,6 +699,7 @@ class Engine:
 
     def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a script that wraps nothing is about to train a registered module."""
+        # `holdings.has_modules` says that the script has handed a module to a wrapper or to DiLoCo.
         if self._presence is None or self._has_optimizer or self.holdings.has_modules:
             return False
         # torch.distributed.checkpoint steps with a learning rate of 0, only to create the
@@ -936,8 +943,9 @@ class Engine:
             # `first_members` describes a history's first step, and a checkpoint begins a new
             # history.
             self.uneven_passes.first_members = []
-            # The checkpoint's `makes_optional` is ignored. It is False if the script made uneven
-            # passes, but the script may have been fixed since.
+            # Unlike a live state, a checkpoint does not set `makes_optional`. The saved value is
+            # False if the groups made different numbers of passes, but the script may have been
+            # fixed since.
         else:
             self.uneven_passes.first_members = state.get("first_members", [])
             self._gate.entrances.load_state_dict(state.get("entrances", {}))

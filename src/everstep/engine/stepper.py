@@ -119,7 +119,7 @@ class Stepper:
         # The Engine sets this while the script runs its end-of-epoch code. An attempt that
         # begins meanwhile does not write the checkpoint that is due.
         self.postpones_checkpoint = False
-        # The reason that was logged last for the current wait, so that it is not repeated.
+        # The most recently logged reason for the current wait. It is kept so as not to repeat it.
         self._logged_wait = ""
 
     # ---- what the Engine calls
@@ -167,15 +167,16 @@ class Stepper:
             return False
         replica = self._replica
         if self._presence.group_size > 1 and not replica.lighthouse:
-            # A group may train alone, without a lighthouse. When such a group is asked to leave,
-            # its ranks may learn of that at different times. Saving a checkpoint may need all
-            # ranks, since `state_dict()` may be a collective. So the ranks save here, before any
-            # of them can raise GroupDrained.
+            # This group has several ranks, and trains without a lighthouse. If it is asked to
+            # leave, one rank may raise GroupDrained below while another has not heard yet. But a
+            # due checkpoint may need all ranks, since `state_dict()` may be a collective. So the
+            # ranks save before that check. Any other group saves after the check.
             self._save_if_due()
         with self._presence.changed:
-            # Stop if the group leaves the job. The machine says so with `has_left`, and a process
-            # without a lighthouse with `is_leave_requested`. Exception: despite `has_left`, a
-            # follower still begins an attempt that its leader has begun.
+            # A group that leaves the job begins no attempt. `is_leave_requested` is set if a
+            # process without a lighthouse is asked to leave. `has_left` is set once the group has
+            # left. Exception to `has_left`: a follower still begins an attempt that its leader has
+            # begun.
             if self._presence.is_leave_requested or (
                 replica.has_left and not replica.has_leader_begun
             ):
@@ -196,7 +197,8 @@ class Stepper:
     def _prepare_to_join(self) -> None:
         """Fetch a running job's weights if needed, while the others train on. Then ask to join."""
         first_weights = self.recovery.catch_up.first_weights
-        # Until now, a hook has watched for a forward pass that needs the weights before any step.
+        # A script may make a forward pass before its first step. The Engine may have set a hook
+        # that fetches the job's weights for such a pass. From here on the hook is not needed.
         first_weights.stop_watching()
         if self.runs_along:
             first_weights.before_joining()
@@ -305,7 +307,7 @@ class Stepper:
         if not is_decided:
             attempt.objection = find_objection()
             attempt.is_at_vote = True
-            # No move ends this call, so it returns only when the attempt is decided.
+            # Make moves until the attempt is decided.
             self._drive(lambda _: False)
         decision = self._end_attempt()
         if decision.committed:
@@ -417,10 +419,10 @@ class Stepper:
         except StepInterrupted as error:
             with self._presence.reporting_failure(quorum.id):
                 if isinstance(error, OperationsDiffer):
-                    # The members have issued different operations. An optional reduction may be
-                    # the cause, and otherwise one script is to blame. Only a group of one rank may
-                    # turn optional reductions off here, since the ranks of a larger group could
-                    # learn of the mismatch at different times.
+                    # The members have issued different operations. If an optional reduction is the
+                    # cause, `_give_up_optional` turns those reductions off, and raises. Otherwise
+                    # one script is to blame. A group of several ranks skips `_give_up_optional`,
+                    # since its ranks could learn of the mismatch at different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
                     blame_odd_script(
@@ -471,8 +473,9 @@ class Stepper:
 
     def _issue(self, quorum: Quorum) -> None:
         self._issue_among_whole_members(quorum)
-        # If issuing raises, the thread stays marked as WAITING on purpose. The time accounting uses
-        # that mark to compute how long the failure went undetected.
+        # The thread is marked as COMPUTING only if issuing has succeeded. After a failure it must
+        # stay WAITING: the time accounting uses that mark to compute how long the failure went
+        # undetected.
         self._timekeeper.mark(Activity.COMPUTING)
 
     def _issue_among_whole_members(self, quorum: Quorum) -> None:
@@ -486,8 +489,8 @@ class Stepper:
         """
         self._issue_among_whole_members(quorum)
         if self._attempt.headers:
-            # The vote compares a digest of the members' weights. The digest is computed now, while
-            # the other members' gradients are on their way.
+            # The attempt has a header, so it will end in a vote. The vote compares a digest of the
+            # members' weights. Compute the digest now, while the others' data are on their way.
             self._attempt.weights = self._attempt.weights or self._voter.weights_digest(self._begun)
         self._journal.wait_next()
         # The unit just reduced is the first that the script lacks, so its index is `given`.
@@ -560,10 +563,12 @@ class Stepper:
         )
 
     def _first_reduction_groups(self) -> int:
-        """Count the groups in the attempt's first reduction, or return 0 if that was of gradients.
+        """Return how many groups took part in the attempt's first reduction.
 
-        A script may reduce a count of tokens before `backward()`. advice.py uses the result to warn
-        if a group was lost between those two reductions.
+        A script may first reduce a count of tokens, and then call `backward()`. If a group is lost
+        in between, fewer groups contribute gradients than tokens, and advice.py warns of that.
+
+        If the first reduction was of gradients, there is nothing to compare, and this returns 0.
         """
         first_header = self._attempt.headers[0]
         return 0 if first_header.is_of_backward else len(first_header.contributions)

@@ -100,7 +100,9 @@ class ShardedLoader(Generic[Shard]):
         # How many shards of the path have ended. So `_path[_ended_shards]` is the shard being read.
         self._ended_shards = 0
         # How many batches this step has drawn from the path's first shard, and from its second.
-        # The counts stay until the next step draws. `contribution` explains the initial 1.
+        # If the script asks for no batch in a step, the previous step's counts stay. They then
+        # decide whether the gradients are used: [0, 0] means no. The initial value is [1, 0], so
+        # that gradients from before the script's very first batch are used.
         self._drawn = [1, 0]
         # `_drawn` as it was when gradients were last reduced. A commit covers only these batches.
         self._reduced = [0, 0]
@@ -144,7 +146,7 @@ class ShardedLoader(Generic[Shard]):
             "begun": [[*item] for item in self._queue.begun.items()],
             "readers": [[*item] for item in self._queue.readers.items()],
             "history": self._history,
-            "states": [[shard, *state] for shard, state in self._loader_states.by_shard.items()],
+            "states": [[shard, *saved] for shard, saved in self._loader_states.by_shard.items()],
         }
         return formats.SHARDED_LOADER.write(state)
 
@@ -188,9 +190,10 @@ class ShardedLoader(Generic[Shard]):
             yield batch
 
     def _plan_step(self) -> None:
-        """Work out this group's slot, path and share for the step at hand."""
+        """Work out this group's slot and path, and how many batches this rank takes in the step."""
         self._drop_readers_after_resume()
         members, me = self._engine.members()
+        # This lists the member of each slot: first the previous step's readers, then new members.
         readers = slots_of([*self._queue.readers], members)
         # A group that has just been left out of the job has no slot. Its batches will not count.
         if me in readers:
@@ -289,6 +292,8 @@ class ShardedLoader(Generic[Shard]):
     def contribution(self) -> Contribution:
         """Return what this rank has drawn for the step at hand, which all members will learn.
 
+        The result is sent with a reduction, so this also marks the batches drawn so far as reduced.
+
         `weight` is how many batches are summed in this rank's gradients. With a weight of 0, the
         gradients do not count. `further` is the number of batches from the path's second shard.
         """
@@ -296,9 +301,8 @@ class ShardedLoader(Generic[Shard]):
         if self._path is None:
             # Nothing was drawn for this step. That is usual when two optimizers train on one batch:
             # the first optimizer's step commits the batch, and the second's step draws none.
-            # The second step's gradients count if the first step's did, so look at the first step's
-            # `_drawn`. Gradients from before the script's very first draw must count too, which is
-            # why `_drawn` starts as [1, 0].
+            # `_drawn` still holds the first step's counts. If both are 0, the batch was only a
+            # stand-in, and the second step's gradients do not count either.
             has_previous_batch_counted = any(self._drawn)
             return Contribution(weight=1 if has_previous_batch_counted else 0)
         self._reduced = [*self._drawn]
@@ -314,7 +318,8 @@ class ShardedLoader(Generic[Shard]):
             slot=self._slot,
             slots=self._slots,
             draws=draws,
-            # Only `steps()` sets `batches_handed_out`. In a plain loop it is 0, and 1 is used.
+            # `steps()` counts the step's batches in `batches_handed_out`. A plain loop over the
+            # loader leaves that count at 0, and gets the weight 1.
             weight=max(1, self._engine.step_so_far.batches_handed_out) if draws else 0,
             ended=ended,
             further=self._drawn[1],
@@ -336,11 +341,13 @@ class ShardedLoader(Generic[Shard]):
         Such a state is not shared, since a group that loaded it would skip untrained batches.
         """
         reduced_by_shard = list(zip(self._path or [], self._reduced, strict=False))
+        # Try the path's second shard first, since its state is the newer one.
         for shard, reduced in reversed(reduced_by_shard):
             opened = self._open_shards.get(shard)
             if opened is None or opened.state is None:
                 continue
-            if opened.state.batches <= opened.committed + reduced:
+            committed_after_step = opened.committed + reduced
+            if opened.state.batches <= committed_after_step:
                 return shard, opened.state
         return None
 
@@ -375,9 +382,10 @@ class ShardedLoader(Generic[Shard]):
         self._plan_step()
         for _ in range(prefetched):
             self._draw()
-        # An open shard keeps its uncommitted batches, so a batch drawn again is the same object.
+        # Check that the script holds the batch that was just drawn again. `is` can tell, since an
+        # open shard keeps its uncommitted batches, and returns the same objects.
         if self._latest_batch[0] is not held_by_script[0]:
-            # This group's path or share has changed, so the next step has other batches.
+            # This group's path or its number of batches has changed, so it must draw other batches.
             self._rewind()
 
     def _rewind(self) -> None:

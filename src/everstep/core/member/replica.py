@@ -193,8 +193,8 @@ class Replica(ReplicaState):
 
         A member that is asked to leave (a *drain*) has a grace period, until `_leave_deadline`.
         """
-        # A member that has left may still wait for the result of a vote (`_job_ended`). The
-        # deadline ends that wait too.
+        # A member that has left needs no deadline any more. Exception: it may still wait for the
+        # result of a vote (`_job_ended`), and then the deadline ends that wait.
         is_completely_out = self.has_left and not self._awaits_vote
         if is_completely_out:
             return None
@@ -220,8 +220,8 @@ class Replica(ReplicaState):
             return
         self.config = dataclasses.replace(self.config, start_step=step)
         if self.lineage is not None:
-            # The member has begun a history already, as its founder or without a lighthouse. No
-            # step has committed yet, so the step that the history starts from can still change.
+            # The member has begun a history already, as its founder or without a lighthouse. This
+            # method is called only before the first commit, so the history's start can still move.
             self.lineage = genesis(self.lineage.history, step)
 
     def _train_alone(self, history: str) -> None:
@@ -236,6 +236,8 @@ class Replica(ReplicaState):
         self._link.is_up = True
         if not self._is_ready_to_join:
             return []
+        # A member without state first leaves any quorum that it is in. If it stayed, it could
+        # receive the state just after its Hello has reported none.
         out: list[Effect] = [] if self.holds_state else self._give_up_place()
         if self.wants_to_leave and self.lineage is None:
             return out + self._leave("drained while it held no state")
@@ -282,6 +284,8 @@ class Replica(ReplicaState):
             case Grant():
                 return self._grant(message)
             case Proposal(quorum_id, members):
+                # The members may come as a difference from an earlier list. `_resolve` builds the
+                # quorum from that list, or returns None if this member does not have the list.
                 proposal = self._resolve(quorum_id, members)
                 if proposal is not None and self.quorum is not None and quorum_id > self.quorum.id:
                     self._proposals.add(proposal)
@@ -508,7 +512,7 @@ class Replica(ReplicaState):
             # In a group of several ranks, a slower rank may not have handed all counted units to
             # its script yet. It must still do so, and needs the count (`ReplicaState.given_in`).
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
-            # The tensors of a member that was whole still hold its state, which is now outdated.
+            # A whole member's tensors keep their values, which are an outdated state from now on.
             self._has_older_state = not self.is_partial
         self.lineage = None
         self.is_partial = False
@@ -551,7 +555,8 @@ class Replica(ReplicaState):
         self._has_older_state = False
         self.is_partial = self.rank in self.partial
         if self.is_partial:
-            # From now on steps commit with this partial member's vote, though it reports no state.
+            # The lighthouse assumes that a member that reports no state has never voted. A partial
+            # member reports no state, but does vote. This flag tells the lighthouse so.
             self.may_have_voted_without_state = True
         else:
             self._become_whole()
@@ -686,8 +691,9 @@ class Replica(ReplicaState):
                 Log("replicas differ", {"quorum": str(event.quorum_id), "detail": event.detail})
             )
             out += self._link.send(Diverged(event.quorum_id, event.detail, differs_here))
-        # NONE means that this group's weights are right, even if another group's differ.
         if event.difference is Difference.NONE:
+            # This group's weights are right, even if another group's differ. So end the vote as if
+            # the digests had been equal.
             return out + self._vote_ended(msgspec.structs.replace(ended, are_equal=True), now)
         if event.difference is Difference.NO_MAJORITY:
             self.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
@@ -695,7 +701,8 @@ class Replica(ReplicaState):
         # This group's weights are the wrong ones.
         sever = self._leave_quorum()
         self._drop_state()
-        # This member will report no state, but the others may commit the step with its vote.
+        # The lighthouse assumes that a member that reports no state has never voted. But this
+        # member has voted, and the others may commit the step. The flag tells the lighthouse so.
         self.may_have_voted_without_state = True
         self._waiting_for = "an invitation to recover the state of the other groups"
         return [*sever, *out]
