@@ -8,11 +8,12 @@ tensors' bytes. The joiner catches up in three stages:
              the large tensors if it has older values of them. It may have read those before it
              joined (first_weights.py), or kept them from an earlier time in the quorum.
     sweeps   A sweep goes through the large tensors once, in the background of one or more steps,
-             and replaces the chunks that differ from the donor's. A replaced chunk stays current,
-             since the joiner's optimizer steps with the same averaged gradients as the donor's.
-    check    At a vote, while the members wait, it compares the state with the donor's, and replaces
-             what still differs. Once its own optimizer has stepped and a check finds all weights
-             equal, it is whole, and contributes.
+             and replaces the chunks that differ from the donor's. A replaced chunk normally stays
+             current, since the joiner's optimizer steps with the same averaged gradients as the
+             donor's. Some chunks do differ again, so a further sweep may follow.
+    check    At a vote, while the members wait, the joiner compares its state with the donor's, and
+             replaces what still differs. Once its own optimizer has stepped and a check finds all
+             weights equal, the joiner is *whole*, and contributes.
 
 If a check has replaced weights and they differ again one step later, the group steps aside: it
 leaves the quorum, and fetches the whole state at its next entry.
@@ -71,7 +72,8 @@ class _Progress:
     """The progress of one catch-up, from the entry until the rank is whole or has left."""
 
     report: CatchUpReport
-    # The entry or the most recent check has left the state *exact*: all of it equal to the donor's.
+    # True if the state was *exact*, that is fully equal to the donor's, right after the most recent
+    # check. Before the first check, this describes the state right after the entry.
     was_exact: bool
     # The current sweep, or None once the sweeps are over and only checks remain.
     sweep: Sweep | None
@@ -91,8 +93,11 @@ class CatchUp:
     """Takes the state over for one rank. Only the training thread calls it.
 
     `presence` connects this process to the job, `state` is what the script has registered, and
-    `comparison` knows which tensors are weights. Each fetch writes into a `Pieces`, which receives
-    the chosen chunks, and records which of them were equal and which were fetched.
+    `comparison` knows which tensors are weights.
+
+    Each fetch from the donor uses one `Pieces` object, which is given a function that chooses
+    chunks. A chosen chunk that differs from the donor's is fetched into this rank's tensors. The
+    `Pieces` records which chunks were equal, and which were fetched.
     """
 
     def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
@@ -185,9 +190,9 @@ class CatchUp:
         assert begun.quorum_id is not None
         sweep = self._progress.sweep
         self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
-        # `self.standing` is this rank's. The group as a whole has a standing too, which it sent
-        # with the previous vote: FETCHING if any of its ranks had a sweep to do. The donor lets a
-        # group read its state during this step only if that group has sent FETCHING.
+        # The donor offers its state during the passes only if this group has asked for that, by
+        # sending FETCHING with the previous vote. A group sends FETCHING if any of its ranks has a
+        # sweep to do. `begun.partial` holds the standing that each partial member has sent.
         place_in_quorum = begun.rank
         group_standing = begun.partial[place_in_quorum]
         if group_standing is not Standing.FETCHING:
@@ -232,7 +237,7 @@ class CatchUp:
         """Compare the state with that of the donor, which is waiting at the same vote.
 
         Like a collective, it raises PeerLost if the fetch from the donor fails, and StepInterrupted
-        if a failure round aborts it.
+        if a failure round aborts the fetch.
         """
         progress = self._progress
         assert progress is not None
@@ -269,16 +274,14 @@ class CatchUp:
             self._state.load_parts(donors_state, differing)
         # This script may not have created all that the donor's has: a part, or a submodule of one.
         lacking = pieces.unknown_parts or self._state.lacking_modules()
-        # `pieces.replaced_weights` lists the weights that this check has replaced. If the script
-        # has registered no module and no optimizer, `roles` is empty, and `pieces` has to guess
-        # which tensors are weights. It guesses that every large tensor is one.
+        # `roles` is empty if the script has registered no module and no optimizer. `pieces` then
+        # guesses that every large tensor is a weight.
         are_weights_guessed = not roles
         if lacking:
             self._wait_for_script(progress, begun.quorum_id, lacking)
         elif are_weights_guessed and progress.entry_took_all:
-            # The entry has copied every tensor, and yet some may differ now. Probably the guess is
-            # wrong for those, and they hold something that each group keeps for itself. So they do
-            # not count as repaired weights.
+            # The entry has copied every tensor. A tensor that differs now is therefore probably no
+            # weight, but something that each group keeps for itself. So report no repairs.
             self._update_standing(progress, begun.quorum_id, repairs=())
         else:
             self._update_standing(progress, begun.quorum_id, pieces.replaced_weights)
