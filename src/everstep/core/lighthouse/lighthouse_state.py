@@ -127,8 +127,7 @@ class JobState:
             config.job_id, config.lighthouse, epoch=0, incarnation_limit=0
         )
         self._loaded_record = record
-        # When the lighthouse began to serve this job, after its latest start.
-        self.began_at = 0.0
+        self.began_at = 0.0  # when the lighthouse began to serve this job, after its latest start
         self.missed: dict[str, Missed] = {}
         # `record.forgotten` is the journal's copy of the names in `missed`. None means that no
         # group is missed. An empty tuple means that some group may be, but its name is unknown.
@@ -144,7 +143,7 @@ class JobState:
         self.lighthouse = record.lighthouse
         self.epoch = record.epoch + 1
         self.seq = 0
-        # The highest quorum id issued so far. (`adopt_branch` may set it higher.)
+        # The highest quorum id issued so far. Exception: `adopt_branch` sets a higher, unused id.
         self.newest = record.newest
         # The highest quorum id that the lighthouse has read, in the journal or in a Hello. A Hello
         # with a higher id may show that the record is outdated (old_record.py).
@@ -249,7 +248,7 @@ class JobState:
 
     @property
     def served(self) -> Branch | None:
-        """The branch that ends with the current quorum. Unlike `issued`, it has no proposals."""
+        """The part of `issued` that ends with the current quorum, without later proposals."""
         return self.issued.up_to(self.current.id) if self.current is not None else None
 
     def has_issued(self, lighthouse: str, quorum_id: QuorumId) -> bool:
@@ -381,18 +380,19 @@ class JobState:
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # Take over the branch's ids, and then go on in a new epoch. `begin_epoch` notes a gap: the
-        # ids between the branch's end and the new epoch.
+        # Take over the branch's ids. Then go on in an epoch above all that may have been used
+        # (`_skip_ids_that_may_be_used` explains `ids_above`). `begin_epoch` notes the ids between
+        # `self.newest` and the new epoch as a gap.
         self.newest = branch.newest
         self.gaps = branch.gaps
         self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
-        # This id is only a bound. No quorum ever gets it, since `seq` counts from 1.
-        above_gap = QuorumId(self.epoch, seq=0)
-        # A Hello with an id above `highest_id_seen` can make the lighthouse drop its quorums as
-        # outdated (old_record.py). A process of another branch may come later with an id from the
-        # gap, and that id must not undo the adoption.
+        # Later, a process of another branch may say Hello with an id from that gap. If its id were
+        # above `highest_id_seen`, the lighthouse could drop the adopted quorum as outdated
+        # (old_record.py). To prevent that, raise `highest_id_seen` above the whole gap.
+        above_gap = QuorumId(self.epoch, seq=0)  # no quorum gets this id: `seq` counts from 1
         self.highest_id_seen = above_gap
-        # A restarted lighthouse takes its `highest_id_seen` from the journal's copy of `newest`.
+        # Raise `newest` too, so that the protection survives a restart of the lighthouse. The
+        # journal stores `newest`, and a restarted lighthouse sets `highest_id_seen` from it.
         self.newest = above_gap
         self.ended = False
         self.is_state_given_up = False
@@ -401,7 +401,7 @@ class JobState:
         self.stuck.clear()
         hellos = [stranger.hello for stranger in self.strangers.values()]
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
-        # Stop missing the groups whose state is on the adopted branch, or whose branch is unknown.
+        # A group stays in `missed` only if its state is known to be on another branch.
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
             missed_branch = stranger.branch if stranger is not None else missed.branch

@@ -8,7 +8,7 @@ member tells others, how its time is counted, and the state changes that the rul
 
 The *barrier* is the first collective of a new quorum, in which the members compare their training
 states. The top of replica.py explains the words *frozen*, *settled* and *in doubt*. Labels such as
-L2 and T1 name rules in docs/protocol.md. In the comments on the fields, "it" is this member.
+L2 and T1 name rules in docs/protocol.md.
 """
 
 from typing import NamedTuple
@@ -80,19 +80,19 @@ class ReplicaState:
     def __init__(self, config: ReplicaConfig) -> None:
         self.config = config
 
-        # -- Its link to the lighthouse.
+        # -- The link to the lighthouse.
         # The incarnation is 0 until a Welcome assigns one.
         self.member = MemberId(config.replica_id, 0)
-        # The lighthouse's identity, from the last Welcome.
+        # The lighthouse's identity, from the most recent Welcome.
         self.lighthouse = ""
         self._link = LinkState()
         # No Hello is sent before the process is ready to join.
         self._is_ready_to_join = False
 
-        # -- Its quorum.
+        # -- The quorum.
         self.quorum: Quorum | None = None
-        # It has passed the quorum's barrier, and holds the state or runs along. So it may take part
-        # in steps.
+        # This member may take part in steps: it has passed the quorum's barrier, and either holds
+        # the training state or runs along.
         self.is_settled = False
         # Who takes over the state from whom. It is computed from the *claims*, in which the members
         # tell each other in the barrier what state they hold.
@@ -101,24 +101,24 @@ class ReplicaState:
         # The text of `waiting_for`. It is None until the lighthouse has answered.
         self._waiting_for: str | None = None
         self._proposals = Proposals()
-        # The newest quorums that it has heard of, including those that were only proposed. The
-        # lighthouse sends a new member list as a difference from one of these, called the *base*.
+        # The newest quorums that this member has heard of, including those that were only proposed.
+        # The lighthouse sends a new member list as a difference from one of these, the *base*.
         self._known_quorums: dict[QuorumId, Quorum] = BoundedDict(LISTS_KEPT_MAX)
-        # The quorum that it left most recently. It cannot go back: the collectives are aborted.
+        # The quorum that this member left most recently, and must never enter again.
         self._left_quorum: QuorumId | None = None
 
-        # -- Its step.
-        # The lineage is None until it takes over the state or runs along, and again once it has
-        # dropped the state.
+        # -- The step.
+        # This member gets a lineage when it gets the training state, or begins to run along. If the
+        # member drops the training state, the lineage becomes None again.
         self.lineage: Lineage | None = None
         self.attempt = 0
         # How many units of this attempt are complete. Their results are final, and the script gets
         # them whatever fails afterwards.
         self.units = 0
         self.phase = Phase.RUNNING
-        # Whether it has voted ok in this attempt. It is None until it has voted.
+        # This member's vote in this attempt: True for yes, False for no, None before the vote.
         self.vote: bool | None = None
-        # The quorum that it has voted to use for the next step, such as a proposed quorum.
+        # The quorum that this member has voted to use for the next step, such as a proposed quorum.
         self.voted_for: QuorumId | None = None
         # The entry that extends the lineage if the step commits. It is fixed with the vote.
         self.tag: LineageEntry | None = None
@@ -136,12 +136,12 @@ class ReplicaState:
         self._resend_failure_at: float | None = None
         # These members seem to be gone. A Hello names them, in case the lighthouse does not know.
         self._suspects: OrderedSet[MemberId] = OrderedSet()
-        # How often it has lost its state.
+        # How often this member has lost its training state, by an eviction or otherwise.
         self.evictions = 0
         self._dropped_attempt: DroppedAttempt | None = None
-        # Normally, a member without state has never voted in its quorum. A commit needs all votes,
-        # so the lighthouse concludes that the quorum has committed no step. This flag warns the
-        # lighthouse of the two exceptions:
+        # When a member reports that it has no state, the lighthouse normally assumes that it has
+        # never voted in its quorum. Since a commit needs all votes, the quorum then cannot have
+        # committed a step. This flag tells the lighthouse that one of two exceptions applies:
         # - The member has run along. A partial member votes without having the state (P1).
         # - The member has voted, and then dropped its state because its weights differed.
         self.may_have_voted_without_state = False
@@ -153,17 +153,17 @@ class ReplicaState:
     def _init_end(self) -> None:
         """Set up the fields that say whether and how this member's part in the job ends."""
         self.wants_to_leave = False
-        # Once asked to leave, it leaves at this time even if no step boundary has come.
+        # A member that is asked to leave does so at this time, even if no step boundary has come.
         self._leave_deadline: float | None = None
         self.has_left = False
         # A group that has rejoined after a failure may still be in its loop when the others finish
         # the job. The lighthouse then *relieves* the group, which leaves instead of voting (T6).
         self.is_relieved = False
-        # It has left, and other groups either train on or have already finished the job.
+        # This member has left, and other groups either train on or have already finished the job.
         self.others_stay = False
         # In a group of several ranks: the script has ended on one of them.
         self.has_some_script_ended = False
-        # This refusal has ended its part in the job. The training thread raises it as an error.
+        # The refusal that has ended this member's part in the job. The training thread raises it.
         self.refusal: Refused | None = None
 
     def _init_running_along(self) -> None:
@@ -179,15 +179,16 @@ class ReplicaState:
         # This member is partial. Its `lineage` then only says which step it follows, and is
         # reported neither to the lighthouse nor to other members.
         self.is_partial = False
-        # It has entered the current quorum by adopting a proposal that added joiners.
+        # This member has entered the current quorum by adopting a proposal that added joiners.
         self.lets_in = False
-        # Its tensors still hold the outdated values of a state that it has dropped.
+        # This member has dropped its training state, but the tensors still hold the old values.
         self._has_older_state = False
-        # It has left the quorum after a failed try to catch up, and waits for its script to begin
-        # another iteration before it joins again.
+        # This joiner has failed to catch up, and has stepped aside. It may join again only when its
+        # script begins another iteration.
         self.is_away = False
         self._setbacks = Setbacks()
-        # Copying in pieces has failed, so the others must pause while it fetches the whole state.
+        # This joiner has failed to copy the state in pieces. So the others must pause while the
+        # joiner fetches the whole state.
         self.needs_all_at_once = False
         # A joiner asks the lighthouse for a *donor*, a member whose state it may read. These are
         # the most recent answer, and how many answers have come. The training thread waits for the
@@ -202,7 +203,7 @@ class ReplicaState:
         self.stopwatch = Stopwatch()
         # The value of `self.round` at the most recent call of the method `book`.
         self._round_booked = NO_ROUND
-        # The latest report on its *fetch*, the copying of the state from another member.
+        # The latest report on this member's *fetch*, the copying of the state from a donor.
         self._recovery: RecoveryReport | None = None
         # Heartbeats carry that report until this time.
         self._recovery_until = 0.0
@@ -212,7 +213,7 @@ class ReplicaState:
         self.saved_at: float | None = None
         # If a save has failed since that checkpoint: when, and why.
         self.failed_save: tuple[float, str] | None = None
-        # The step and the value of the last loss that the script has reported.
+        # The step and the value of the most recent loss that the script has reported.
         self.loss: tuple[int, float] | None = None
 
         # The script counts its steps itself, in a loop over a `range` (engine/own_count.py). The
@@ -471,8 +472,9 @@ class ReplicaState:
             # A heartbeat that is long overdue tells the stopwatch that the process was paused.
             stopwatch.note_heartbeat(self._link.next_beat_at, now)
         if not self.holds_state:
-            # While a group fetches the state, its heartbeats report how the fetch is going. They
-            # repeat the final report for about REPORT_REPEAT_S after the group has got the state.
+            # Heartbeats carry the report on a fetch until `_recovery_until`. While the group lacks
+            # the state, each heartbeat postpones that time. So the final report is still repeated
+            # for about REPORT_REPEAT_S after the group has got the state.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None
@@ -495,7 +497,8 @@ class ReplicaState:
             saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
             failed_save=failed_save,
             loss=self.loss,
-            # After a restart, a loop over a `range` begins again, and may run past the job's end.
+            # A restarted script that counts its own steps begins to count again, and so may run
+            # past the job's end.
             may_overrun=self.counts_by_itself and self.has_returned,
             is_partial=self.is_partial,
             is_away=self.is_away,
@@ -520,7 +523,7 @@ class ReplicaState:
             return True
         return before.quorum_id != report.quorum_id or before.outcome != report.outcome
 
-    # ---- how its time is counted
+    # ---- how the member's time is counted
 
     def book(self, move: Move, now: float) -> None:
         """Tell the stopwatch what this move's time counts as, such as training or waiting.
