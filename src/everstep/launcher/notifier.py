@@ -151,15 +151,15 @@ class Notifier:
 
     def _note_failed_poll(self, error: EverstepError) -> None:
         if not isinstance(error, LighthouseUnreachable):
-            # This is no outage: the lighthouse answers, but it is of release 0.2.0 or does not know
-            # the job.
+            # The lighthouse has answered with an error, so this is no outage. For example, it does
+            # not know the job, or it runs Everstep 0.2.0, which has no alarms.
             self._outage_since = None
         elif self._outage_since is None:
             self._outage_since = time.monotonic()
         is_new_error = str(error) != self._last_error
         # A ConfigError means that the lighthouse refuses the polls, which deserves a warning.
-        # Exception: this agent has already told the lighthouse of its group's end. If the
-        # lighthouse then restarts and forgets the job, its refusal does no harm.
+        # Exception: this node's group has ended, and the lighthouse was told so. If the lighthouse
+        # then restarts and forgets the job, its refusal does no harm.
         if isinstance(error, ConfigError) and is_new_error and not self._is_end_left_to_lighthouse:
             log.warning("--notify gets no alarms from the lighthouse: %s", error)
         self._last_error = str(error)
@@ -182,9 +182,9 @@ class Notifier:
         # Each agent reports an outage only once. Agents at later positions send the reminders.
         if self._has_reported_outage(self._outage_since, now):
             return
-        # Under failover, the *voters* are the agents that elect who runs the lighthouse. An outage
-        # then means that most voters are lost, and the agent at position 0 is probably lost too.
-        # So each surviving voter acts as if it were at position 0.
+        # Under failover, the *voters* are the agents that elect who runs the lighthouse. A lasting
+        # outage means that most voters are lost, and the agent at position 0 may be lost with them.
+        # So that the first notification still comes on time, each surviving voter sends it.
         position = 0 if self._is_voter() else self._position
         if outage_s < OUTAGE_GRACE_S + position * HOUR_S:
             return
@@ -256,8 +256,8 @@ class Notifier:
             return
         # The poll has failed. For example, the lighthouse is gone, or it has restarted and no
         # longer knows the job. The agent at position 0 then reports the job's end itself.
-        # Exception: if this agent could leave that alarm to the lighthouse, it stays silent,
-        # because another agent may have sent the alarm already.
+        # Exception: the lighthouse was told of this group's end while it still answered. It may
+        # have given the alarm to another agent already, so this agent stays silent.
         is_left_to_others = self._position != 0 or self._is_end_left_to_lighthouse
         if self._exit_code is None or is_left_to_others:
             return

@@ -39,6 +39,7 @@ class Drains:
     def drain_group(self, group: str, now: float) -> list[Effect]:
         """Have the group leave, while the job goes on if it can."""
         out: list[Effect] = []
+        # `known_as` lists the group's incarnations that are in the quorum or in a proposal.
         for member in list(self._state.known_as(group)):
             peer = self._state.roster.of(member)
             grace_s = peer.hello.drain_grace_s if peer else 0.0
@@ -48,8 +49,10 @@ class Drains:
     def stop_group(self, group: str, now: float) -> list[Effect]:
         """Have the group leave because the whole job is to stop. It waits for no successor."""
         state = self._state
-        # `known_as` lists the group's incarnations that are in the quorum or in a proposal.
-        if any(map(state.is_current, state.known_as(group))):
+        # The operator's stop arrives here once for each group, even for an absent one. Only the
+        # request for a group in the current quorum stops the proposer.
+        is_in_quorum = any(map(state.is_current, state.known_as(group)))
+        if is_in_quorum:
             # From now on the proposer lets every member go, and admits no joiner.
             self._proposer.stop()
         out: list[Effect] = []
@@ -90,8 +93,8 @@ class Drains:
         next AskDonor then finds no donor, and the reader says Hello at once. The member waits for
         that Hello, so that the reader can take over and the job does not end.
 
-        The exception is a member that is leaving already. For that member the result is 0, which
-        `_drain` takes as a request to leave without waiting.
+        The result is 0 if no reader is expected. It is also 0 for a member that is leaving already:
+        that member's request means that it wants to stop waiting (`_cut_wait_short`).
         """
         is_reader_expected = now < self._reader_expected_until
         return READER_TIMEOUT_S if is_reader_expected and member not in self._state.leaving else 0.0
@@ -126,14 +129,16 @@ class Drains:
         return [event, state.persist()]
 
     def _cut_wait_short(self, now: float) -> list[Effect]:
-        """End the last members' wait, because a repeated request asks to leave without waiting.
+        """Stop waiting for a successor to connect, because a second request to leave has come.
 
         Suppose that the operator has drained the last member, which now waits for a successor. Then
-        the operator stops the job, or the member asks to leave because its node is preempted.
+        one of two things happens:
+
+        - The operator stops the job. `propose` then lets all members go, without any wait.
+        - The member asks to leave, because its node is preempted. `propose` then lets the member
+          go too, unless a successor has connected already. That successor still gets a short time
+          to get ready (handover.py).
         """
-        # The last members have two waits: for a successor to connect, and for a connected joiner to
-        # get ready (handover.py). Clearing `successor_deadline` ends only the wait to connect.
-        # If the whole job is stopped, `propose` ignores both waits, and lets all members go.
         awaits_connection = self._proposer.handover.successor_deadline is not None
         if awaits_connection or self._proposer.is_stopped:
             self._proposer.handover.successor_deadline = None

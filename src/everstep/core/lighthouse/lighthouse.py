@@ -196,15 +196,18 @@ class LighthouseMachine:
             out += self._rounds.give_up_waiting(now)
         if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
             self._advice_withheld_until = None
-            # The advice may be given from now on. If an open round has told the members why it
-            # waits, but without the advice, `try_grant` tells them again, with the advice.
-            if self._is_advice_withheld:
+            # From now on people may be advised how to give up a missing group. Those who were told
+            # earlier why the job waits are told again, with that advice. In an open round
+            # `try_grant` tells them. In a job without a quorum, `try_found` below does.
+            were_told_without_advice = self._is_advice_withheld
+            if were_told_without_advice:
                 out += self._rounds.try_grant(now)
         propose_at = self._proposer.next_deadline()
         is_proposal_due = propose_at is not None and now >= propose_at
-        # A group that other members could not reach is kept out for a while: that is its *pause*.
-        has_pause_ended = self._state.paths.end_pauses(now)
-        if has_pause_ended or is_proposal_due:
+        # A group that other members could not reach is kept out for a while. `end_pauses` returns
+        # whether that time has just run out for any group.
+        may_a_group_return = self._state.paths.end_pauses(now)
+        if may_a_group_return or is_proposal_due:
             out += self._proposer.propose(now)
         out += self._end.end_if_all_left(now)
         self._strangers.stop_awaiting_outdated_state()
@@ -306,8 +309,8 @@ class LighthouseMachine:
     def _on_heartbeat(self, peer: Peer, beat: Heartbeat, now: float) -> list[Effect]:
         state = self._state
         out: list[Effect] = []
-        # Two things delay a joiner's proposal: its script still computes, or it is *away* (it has
-        # stepped aside, and is not ready for another try). Check whether this heartbeat ends that.
+        # A joiner is proposed only when it is ready. It is not ready while its script still
+        # computes, or while it is *away*: it has stepped aside, and waits before another try.
         was_not_ready = peer.is_away or is_busy_in_script(peer.heartbeat)
         has_become_ready = was_not_ready and not (beat.is_away or is_busy_in_script(beat))
         peer.heartbeat = beat
@@ -431,8 +434,9 @@ class LighthouseMachine:
         self._joiners.discard(peer.member)
         self._detector.forget(peer.member)
         out: list[Effect] = []
-        # Publish MEMBER_LEFT for a member or a joiner. A leaver that an adopted proposal has
-        # removed is neither: its MEMBER_LEFT was published at the adoption.
+        # `known_members` are the members of the current quorum and of the proposals. A drained
+        # group is no longer among them once the others have adopted a quorum without it. Its
+        # MEMBER_LEFT was published at that adoption, and is not repeated here.
         if peer.member in state.known_members or was_joiner:
             left = of_member(
                 EventKind.MEMBER_LEFT, peer.member, quorum=state.current, evidence=message.reason
@@ -460,7 +464,8 @@ class LighthouseMachine:
         former_members = list(self._state.known_members)
         self._strangers.give_all_up()
         out = self._founding.start_new_history()
-        # Connected members without state are joiners now. The others need no more watching.
+        # That call has made joiners of the connected members that hold no training state. The
+        # failure detector can forget all other members.
         for member in former_members:
             if member not in self._joiners:
                 self._detector.forget(member)
@@ -510,6 +515,7 @@ class LighthouseMachine:
         """Return the names of the groups that may hold state: first the quorum's, in rank order."""
         state = self._state
         names = [member.replica_id for member in state.known_members if state.is_current(member)]
+        # `return_deadlines` lists the members that have not connected since the lighthouse's start.
         unheard = [m.replica_id for m in state.known_members if m in state.return_deadlines]
         return list(dict.fromkeys([*names, *unheard, *state.missed]))
 
