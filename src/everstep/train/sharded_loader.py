@@ -85,8 +85,8 @@ class ShardedLoader(Generic[Shard]):
 
         # The next three fields are the job's state, and are equal on every member.
         self._queue = ShardQueue(len(shards))
-        # `_queue.readers` says which member holds which shard. This is the id of the history in
-        # which those members trained. A job that resumes from a checkpoint begins a new history.
+        # The id of the job's history. It is kept in order to notice that the job has resumed from a
+        # checkpoint, which begins a history with a new id.
         self._history = ""
         self._loader_states = LoaderStates(engine)
 
@@ -94,15 +94,15 @@ class ShardedLoader(Generic[Shard]):
         self._slots = 1
         # How many of the current step's batches this rank takes.
         self._local_batches = 1
-        # The shards, at most two, that this group may read in the step. It is None between steps.
+        # The shards, at most two, that this group may read in the step. The list is empty if no
+        # shard is left for this group. Between steps the path is None.
         self._path: list[int] | None = None
         self._open_shards: dict[int, OpenShard] = {}
         # How many shards of the path have ended. So `_path[_ended_shards]` is the shard being read.
         self._ended_shards = 0
         # How many batches this step has drawn from the path's first shard, and from its second.
-        # If the script asks for no batch in a step, the previous step's counts stay. They then
-        # decide whether the gradients are used: [0, 0] means no. The initial value is [1, 0], so
-        # that gradients from before the script's very first batch are used.
+        # The initial value pretends that one batch was drawn, because a script may compute
+        # gradients before it draws any. With [0, 0], `contribution` would have them ignored.
         self._drawn = [1, 0]
         # `_drawn` as it was when gradients were last reduced. A commit covers only these batches.
         self._reduced = [0, 0]
@@ -195,7 +195,8 @@ class ShardedLoader(Generic[Shard]):
         members, me = self._engine.members()
         # This lists the member of each slot: first the previous step's readers, then new members.
         readers = slots_of([*self._queue.readers], members)
-        # A group that has just been left out of the job has no slot. Its batches will not count.
+        # Usually this group is in that list. Exception: it has just been left out of the job. It
+        # then keeps its old slot, and its batches will not count.
         if me in readers:
             self._slot = readers.index(me)
             self._slots = len(readers)
@@ -229,10 +230,15 @@ class ShardedLoader(Generic[Shard]):
         history = self._engine.lineage().partition(":")[0]
         if history != self._history:
             self._history = history
+            # `readers` says which member holds which shard.
             self._queue.readers = {}
 
     def _draw(self) -> Any:
-        """Return the path's next batch, or else a stand-in batch whose gradients do not count."""
+        """Return the path's next batch.
+
+        If this group has nothing to read, return a *stand-in*, whose gradients do not count. The
+        stand-in is the most recent batch, or a filler if the group has never had a batch.
+        """
         self._unreduced_batches += 1
         if self._local_batches and self._has_more():
             assert self._path is not None
@@ -277,6 +283,7 @@ class ShardedLoader(Generic[Shard]):
 
     def _place(self) -> tuple[int, int]:
         """Return this rank's number and how many ranks take a shard's batches in turn."""
+        # With `share_batches`, all ranks take the same batches, so each reads as if it were alone.
         return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
 
     def _reading_ranks(self) -> int:
@@ -301,8 +308,8 @@ class ShardedLoader(Generic[Shard]):
         if self._path is None:
             # Nothing was drawn for this step. That is usual when two optimizers train on one batch:
             # the first optimizer's step commits the batch, and the second's step draws none.
-            # `_drawn` still holds the first step's counts. If both are 0, the batch was only a
-            # stand-in, and the second step's gradients do not count either.
+            # The second step's gradients count only if the first step's did. `_drawn` still holds
+            # the first step's counts, which are [0, 0] if its batch was only a stand-in.
             has_previous_batch_counted = any(self._drawn)
             return Contribution(weight=1 if has_previous_batch_counted else 0)
         self._reduced = [*self._drawn]
@@ -385,7 +392,8 @@ class ShardedLoader(Generic[Shard]):
         # Check that the script holds the batch that was just drawn again. `is` can tell, since an
         # open shard keeps its uncommitted batches, and returns the same objects.
         if self._latest_batch[0] is not held_by_script[0]:
-            # This group's path or its number of batches has changed, so it must draw other batches.
+            # This group's path or its number of batches has changed, so the loop above has drawn
+            # other batches than the script holds. Undo those draws.
             self._rewind()
 
     def _rewind(self) -> None:

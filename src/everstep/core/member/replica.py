@@ -7,9 +7,10 @@ rules on the link thread, and P rules concern partial members (partial.py). Thes
   and accepts no result until the lighthouse's decision arrives, which is called a Grant.
 - *In doubt*: the member has reported a failure itself, and waits for the lighthouse's decision.
 - *Barrier*: the first collective of a new quorum, in which the members compare their states.
-- *Settled*: the member has passed that barrier and has the state, so it can reduce and vote.
-- *Without state*: `holds_state` is False. A member that has yet to join, or has dropped its state,
-  has no `lineage`. A partial member has a `lineage` to follow the steps, but is without state too.
+- *Settled*: the member has passed that barrier and has a `lineage`, so it can reduce and vote. A
+  joiner gets its `lineage` when it has received the state, or when it begins to run along.
+- *Without state*: `holds_state` is False. That is so for a member that has no `lineage`. It is also
+  so for a partial member, whose `lineage` only says which step it follows.
 - *Away*: a joiner has stepped aside, and is not let in until its script begins another iteration.
 
 Each replica group has one such machine, in its leader (rank 0). Two threads share it under one
@@ -525,7 +526,10 @@ class Replica(ReplicaState):
     # ---- the training thread's results (T1 to T6)
 
     def _barrier_ended(self, event: BarrierEnded, now: float) -> list[Effect]:
-        """Plan who recovers from whom. A member that holds the state is settled now (T1)."""
+        """Plan who recovers from whom, and settle the member if it has a lineage (T1).
+
+        A member that has no lineage must recover first, and settles in `_state_recovered`.
+        """
         if self.quorum is None or event.quorum_id != self.quorum.id:
             return []
         if self.is_frozen or self.is_settled:
@@ -535,8 +539,9 @@ class Replica(ReplicaState):
         self.partial = dict.fromkeys(self.plan.partial, Standing.ENTERED)
         if self.is_partial and self._is_below_minimum(self.quorum):
             # Too few whole members are left to commit a step. So this partial member steps aside,
-            # and joins again without running along (P1). The member is not really late. It reports
-            # LATE because that is the only setback that never makes a group give up joining.
+            # and joins again without running along (P1). It gives LATE as its reason, although it
+            # is not late. Any other reason would count toward the limit at which a group gives up
+            # joining (partial.py).
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
             return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
@@ -544,7 +549,7 @@ class Replica(ReplicaState):
         return [replica_log.settled(self.quorum, self.rank, self.plan, must_recover=must_recover)]
 
     def _state_recovered(self, quorum_id: QuorumId) -> list[Effect]:
-        """Settle a joiner (T1). It has received the plan's state, or it begins to run along."""
+        """Settle a joiner that has received the state, or that begins to run along (T1)."""
         if self.quorum is None or quorum_id != self.quorum.id:
             return []
         if self.lineage is not None or self.plan is None:
@@ -683,8 +688,8 @@ class Replica(ReplicaState):
             return []
         self.deferred_vote = None
         out: list[Effect] = []
-        # All members know the result, so only some report it: the quorum's first member, and each
-        # group whose own weights differ. Without `detail` there is nothing to report.
+        # `detail` describes the difference for people, and may be empty. Not every member needs to
+        # report it: only the quorum's first member does, and each group whose own weights differ.
         differs_here = event.difference is Difference.HERE
         if event.detail and (differs_here or self.rank == 0):
             out.append(
@@ -723,8 +728,9 @@ class Replica(ReplicaState):
             steps = self._proposals.joiners_waited_steps
             fields = {"quorum": name, "steps": steps}
             out.append(JoinedWithinIteration("joined within an iteration", fields, steps=steps))
-        # `partial` and `lets_in` are computed before `_enter`, since they depend on the old quorum.
-        # They are stored after `_enter`, which resets both fields.
+        # Guess which members of the new quorum will be partial. The guess depends on the old
+        # quorum, so it is made before `_enter`. It is stored afterwards, since `_enter` resets
+        # `self.partial` and `self.lets_in`.
         partial: dict[int, Standing] = {}
         if self.runs_along:
             partial = expected_standings(proposal, set(self.whole_members), self.min_replicas)
@@ -769,8 +775,8 @@ class Replica(ReplicaState):
                 is_current = self.quorum is not None and quorum_id == self.quorum.id
                 return self._step_aside(setback, detail, now) if is_current else []
             case Returned():
-                # The script has begun an iteration, so the group may join again. But a group that
-                # has failed to join too often stays out.
+                # The script has begun an iteration, so `is_away` usually becomes False here.
+                # Exception: `stays_out` is True for a group that has failed to join too often.
                 self.is_away = self.stays_out
                 return self._link.send(self.heartbeat(now))
 
