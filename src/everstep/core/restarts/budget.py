@@ -72,7 +72,8 @@ class RestartBudget:
     all groups of the node.
 
     `no_progress_max` limits a group's futile starts in a row. Here a start is futile if it fails
-    without passing the furthest step of the group's earlier starts.
+    without passing the furthest step of the group's earlier starts. Until the group has made its
+    first step, only the starts in a row that raise the same exception are futile.
 
     The first restart is immediate. If several starts in a row fail within `quick_s`, restarts back
     off exponentially, however large the budget is: a broken node must not spin.
