@@ -8,6 +8,7 @@ ends at 3.5, and issues 4.1. That id is higher than 3.7, but its quorum does not
 So each start of the lighthouse notes a *gap*: the ids between the record's newest id and the new
 epoch. Here those are the ids above 3.5 and below epoch 4. Later a member connects with the state of
 quorum 3.7. The id 3.7 lies in the gap, which shows that the record does not know this quorum.
+This works even after many more starts.
 
 The lighthouse sends the gaps to each member that connects (in the message Welcome). The member
 sends them back when it connects again (in Hello), so the gaps survive a lost journal.

@@ -349,7 +349,7 @@ class Council:
 
     def _found_if_due(self, now: float) -> None:
         # `founds_after_s` is how long this agent waits before it may found a council. It is None
-        # if the agent listens at no endpoint. Such an agent never founds a council.
+        # if the agent listens at no endpoint. Such an agent never founds a council by itself.
         after_s = self._config.founds_after_s
         if self.id or after_s is None or now < self._started_at + after_s:
             return
@@ -379,7 +379,7 @@ class Council:
         So this agent normally drops its record, and the lighthouse waits to hear from every group.
 
         The exception is a voter that acts on the operator's order (`is_ordered`): it keeps its
-        record. Only voters have a record, since Raft sends entries only to them.
+        record. Any other agent has at most an old record, since Raft sends entries only to voters.
         """
         entry = self.raft.entry
         keeps_record = is_ordered and self.me in self.voters

@@ -40,7 +40,7 @@ class JobEndpoints:
     def is_of_this_job(self, view: View) -> bool:
         """Return whether the view's sender runs this job, and not another with its token and id.
 
-        The sender runs this job in three cases:
+        The sender is taken to run this job in three cases:
 
         1. Its list of endpoints and ours have an entry in common.
         2. The lists spell one endpoint in two ways. Suppose that agent A was given "node0:29400".

@@ -65,7 +65,7 @@ class JobEnd:
         if not state.current.members:
             # The last members have all left at one step boundary.
             return True
-        # This method runs after every message. So first try a cheap test, which rules out the end
+        # This method runs at every tick. So first try a cheap test, which rules out the end
         # without iterating over the members.
         if self._gone_at_most() < len(state.current.members):
             return False
@@ -75,8 +75,9 @@ class JobEnd:
             return False
         members = state.current.member_ids
         is_job_finished = any(map(self._has_finished, members))
-        # A member is gone if it has said Goodbye, or seems dead. In a finished job, a member that
-        # still waits for the weights counts as gone too, since it has nothing left to train.
+        # A member is gone if it has said Goodbye, or shows a sign of death. Silence is not such a
+        # sign. In a finished job, a member that still waits for the weights counts as gone too,
+        # since it has nothing left to train.
         return all(
             m in state.departed
             or state.suspects.get(m) in SIGNS_OF_DEATH

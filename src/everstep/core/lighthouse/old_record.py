@@ -7,8 +7,8 @@ calls these functions for each Hello that it judges.
 `state` is always the lighthouse's JobState. A process's state is its training state: the weights.
 
 Each record has an id, in fields that are named `lighthouse`. `state.lighthouse` is the id of this
-record. `hello.lighthouse` is the id of the record that the process's quorums come from. An old copy
-has the same id as its original, but a lighthouse that has lost its record makes a new id.
+record. `hello.lighthouse` is the id of the record under which the process was last welcomed. An old
+copy has the same id as its original, but a lighthouse that has lost its record makes a new id.
 
 A *branch* is the sequence of quorums that led to a training state (core/branches.py), and `served`
 is the branch of the current quorum. A group is *missed* if the job waits for it, because it may

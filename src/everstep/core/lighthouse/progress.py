@@ -3,8 +3,9 @@
 Heartbeats say what a member's training thread is doing, and for how long. A member that is not
 waiting for the others is a *laggard*. Its *limit* is how long it may keep them waiting. The usual
 limit is learned: ten times the longest time that any member has lately computed between two
-collectives (core/hangs/learning.py). The clock starts once all the others wait. When the limit has
-passed, the laggard is asked for a fresh heartbeat (`ask`), and that heartbeat decides (`verdict`).
+collectives (core/hangs/learning.py). The clock starts when the last of the waiting members begins
+to wait. When the limit has passed, the laggard is asked for a fresh heartbeat (`ask`), and that
+heartbeat decides (`verdict`).
 
 Nobody is judged stuck while the laggards are a majority, or while one of them fetches the training
 state or is in a *section* (a named part of the script).
