@@ -167,16 +167,16 @@ class Stepper:
             return False
         replica = self._replica
         if self._presence.group_size > 1 and not replica.lighthouse:
-            # This group has several ranks, and trains without a lighthouse. If it is asked to
-            # leave, one rank may raise GroupDrained below while another has not heard yet. But a
-            # due checkpoint may need all ranks, since `state_dict()` may be a collective. So the
-            # ranks save before that check. Any other group saves after the check.
+            # Saving a checkpoint may need all ranks, since `state_dict()` may be a collective.
+            # Without a lighthouse, the ranks may hear of a request to leave at different times. One
+            # rank could then raise GroupDrained below, while another waits for it in the save.
+            # To prevent that, such a group saves early, before any rank can raise.
             self._save_if_due()
         with self._presence.changed:
-            # A group that leaves the job begins no attempt. `is_leave_requested` is set if a
-            # process without a lighthouse is asked to leave. `has_left` is set once the group has
-            # left. Exception to `has_left`: a follower still begins an attempt that its leader has
-            # begun.
+            # Begin no attempt in these two cases:
+            # - This process trains without a lighthouse, and was asked to leave.
+            # - The group has left the job. Exception: a follower still begins an attempt that its
+            #   leader has begun.
             if self._presence.is_leave_requested or (
                 replica.has_left and not replica.has_leader_begun
             ):
@@ -420,11 +420,12 @@ class Stepper:
             with self._presence.reporting_failure(quorum.id):
                 if isinstance(error, OperationsDiffer):
                     # The members have issued different operations. If an optional reduction is the
-                    # cause, `_give_up_optional` turns those reductions off, and raises. Otherwise
-                    # one script is to blame. A group of several ranks skips `_give_up_optional`,
-                    # since its ranks could learn of the mismatch at different times.
+                    # cause, `_give_up_optional` turns those reductions off, and raises. Only groups
+                    # of one rank try that, since several ranks could learn of the mismatch at
+                    # different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
+                    # The mismatch remains, so find the group whose script differs from the others.
                     blame_odd_script(
                         self._presence, self.along, self._comparison, quorum, str(error)
                     )
@@ -439,6 +440,7 @@ class Stepper:
         StepInterrupted. The error forces a new process group, which is the only way out of an
         operation that some members have begun already. Otherwise this just returns.
         """
+        # This member's operation in the mismatch is either optional, or required by the step.
         is_own_operation_required = not self._journal.awaits_optional
         if not agree_to_give_up_optional(
             self._presence,

@@ -97,7 +97,8 @@ class Restoration:
     @property
     def are_all_back(self) -> bool:
         """Whether all nodes of the last round before the lighthouse's restart have reconnected."""
-        # A node that is back is either in the restored round, or has its old rank in the barrier.
+        # If that round was restored, the nodes that are back are in it. If that round was over,
+        # `_remember_rank` has noted them in the barrier.
         is_restored = self._round.stage is Stage.COMPLETE
         back = self._round.ranks if is_restored else self._barrier.previous_ranks
         return self._pre_restart_size > 0 and len(back) == self._pre_restart_size
@@ -126,14 +127,15 @@ class Restoration:
         return out
 
     def _restore(self, last: RoundInfo) -> list[Effect]:
-        """Make `last` the COMPLETE round, if there is no round or only an older complete one.
+        """Make the reported round `last` the current round, if the current one can be replaced.
 
-        The restored round starts empty, and `_rejoin` adds its nodes.
+        The current round is replaced if it is still FORMING, or if it is COMPLETE but older than
+        `last`. The restored round starts empty, and `_rejoin` adds its nodes.
         """
         out: list[Effect] = []
         complete_id = self._round.id if self._round.stage is Stage.COMPLETE else None
         if complete_id is not None and complete_id.n < last.round.n:
-            # This sets the stage back to FORMING.
+            # Dissolving the older round sets the stage to FORMING, so `last` is restored below.
             out += self._rounds.dissolve("a node has come back from a later round")
         if self._round.stage is Stage.FORMING:
             self._round.restore(last)
