@@ -207,8 +207,8 @@ class Orders:
         self._cancel_timers()
         # The job may have ended because its members were stopped or drained. All processes should
         # then be gone within `grace_s` of that request, say within 20 s. Before the members leave,
-        # they wait for a hanging group for PATIENT_SHARE of that time, which is 16 s. So only 4 s
-        # may be left now, and the timer fires after half of them.
+        # they wait for a hanging group for up to PATIENT_SHARE of that time, which is 16 s. So only
+        # 4 s may be left now, and the timer fires after half of them.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             grace_left_s / 2, self._end_outsiders, get_status

@@ -20,8 +20,9 @@ signal handlers only at calls and in loops. So each operation calls the clock fi
 plain assignments, between which no handler can run.
 
 The exception is an occasional call to a Track, in which a handler can run. That call is placed
-where an interruption does no harm. A section's start calls the Track before it marks the section as
-open. A section's end and a heartbeat call the Track after their time is in the page.
+where an interruption cannot leave a section half open. A section's start calls the Track before it
+marks the section as open. A section's end and a heartbeat call the Track after their time is in the
+page.
 """
 
 import functools

@@ -47,14 +47,14 @@ class Track:
         self._peak = Peak()
         # The longest interval as it was most recently published.
         self._longest_ns = 0
-        # The longest interval of the warm-up. It is never published. It serves a script that
+        # The longest interval of the warm-up. `note` does not publish it. It serves a script that
         # calculates its own timeouts before the warm-up is over (monitor/client.py).
         self._warm_up_ns = 0
 
     def note(self, number: int, duration_ns: int, now: int) -> tuple[int, int]:
         """Record an interval, and return the new threshold and refresh time.
 
-        The caller numbers all its intervals from 1 on, including those that it does not note.
+        The caller numbers its intervals from 1 on. It may also count those that it does not note.
         """
         if number <= WARM_UP:
             self._warm_up_ns = max(self._warm_up_ns, duration_ns)

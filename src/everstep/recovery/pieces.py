@@ -316,7 +316,7 @@ class Pieces(Arrival):
 
         - If only the weight has arrived, the stale momentum makes the weight wrong again.
         - If only the momentum has arrived, the stale weight can make the momentum wrong again. But
-          that happens only with weight decay.
+          that happens only if the momentum depends on the weight, as it can with weight decay.
 
         So a bundle's chunks are fetched in a row, with the optimizer state first.
         """

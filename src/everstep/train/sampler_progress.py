@@ -156,7 +156,7 @@ class SamplerProgress:
 
     # ---- what the members have drawn
     #
-    # `contributions` has a Contribution from one rank of each group, with these fields:
+    # `contributions` has a Contribution from one rank of each group. These fields matter here:
     #
     #     slot    the rank's own slot
     #     slots   the number of slots in the whole step, or 0 if the rank has drawn nothing

@@ -113,9 +113,9 @@ class Ownership:
             self._warn_displaced(owner)
             return self.fallback_subfolder
         if self._is_first_rank and (owner is None or not has_ever_claimed):
-            # A history claims its folder when it begins, but this folder has no such claim. There
-            # are three possible causes: somebody has emptied the folder, writing the claim has
-            # failed, or the group that wrote the claim was given a different folder.
+            # A history claims its folder when it begins, but this folder has no such claim.
+            # Perhaps somebody has emptied the folder, writing the claim has failed, or the group
+            # that wrote the claim was given a different folder.
             self.claim()
         # Remember a claim that another process has written, in case its file is deleted later.
         self._has_claimed |= is_claim_listed
