@@ -112,7 +112,7 @@ class UnevenPasses:
         """Return whether the groups may make different numbers of passes from now on.
 
         The Engine asks this to know when to turn off a feature that needs equal numbers of passes
-        (`Engine._note_commit`). `members` are those of the step that has just committed.
+        (`Engine._note_commit`). Call this after every commit, with the step's members.
 
         The answer is True if both of these hold:
 

@@ -29,8 +29,8 @@ from everstep.engine.vote import END_OF_STEP, decode_vote, encode_vote
 class AttemptRecord:
     """What the Stepper gathers during one attempt at a step, for the ballot and the result."""
 
-    # A *header* tells all members which samples each has drawn (header.py). Each backward pass has
-    # one header. A step that does not begin with a backward pass has one more, at its start.
+    # A *header* tells all members which samples each has drawn (header.py). Each backward pass that
+    # is reduced has one. A step that does not begin by reducing gradients has one more.
     headers: list[StepHeader] = dataclasses.field(default_factory=list)
     # The digest of the weights that the step began with, once it is computed.
     weights: int | None = None

@@ -211,7 +211,10 @@ class ReplicaGroupLoader:
 
     @property
     def is_at_end(self) -> bool:
-        """Whether the epoch's last batch is drawn. The epoch is over once that step commits."""
+        """Whether the epoch's last batch is drawn.
+
+        If this is still true after that step has committed, the epoch is over.
+        """
         return self._sampler.is_at_end
 
 

@@ -78,8 +78,8 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             log_which_node_is_needed(settings)
             if access.hosted is not None:
                 # A worker listens on the local address from which it reaches the lighthouse. With
-                # the lighthouse on this node, that could be loopback, which other nodes cannot
-                # reach. So give the workers a URL with this node's outside address.
+                # the lighthouse or its door on this node, that could be loopback, which other nodes
+                # cannot reach. So give the workers a URL with this node's outside address.
                 # To learn that address, `url_for_named_groups` may wait for another node to
                 # connect. A signal during the wait ends this agent.
                 with automatic_groups.leaving_on_signals(settings):
@@ -107,8 +107,8 @@ def _run_automatic_groups(
     log.info("%s: %s", why, automatic_groups.described(settings))
     if automatic_groups.has_several_nodes(settings):
         log_which_node_is_needed(settings)
-        # A job that began as a plain world has had no failover so far. `regroup` switches failover
-        # on, if the job's settings allow it.
+        # By default, a job that began as a plain world has had no failover so far. `regroup`
+        # switches failover on, if the job's settings allow it.
         access.regroup()
         # `regroup` may have changed `access.url`, so give the notifier the current URL.
         notifier.follow(link_target(settings, access.url))
