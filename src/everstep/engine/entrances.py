@@ -18,8 +18,8 @@ from typing import Any
 
 from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
 
-# The lengths of this many recent iterations are kept. If all kept lengths are equal, they predict
-# the next entrance.
+# The lengths of this many recent iterations are kept. They predict the next entrance only if they
+# are all equal.
 LENGTHS_KEPT = 3
 # At most this many call stacks of `current_step()` are recorded as a loop's condition.
 STACKS_MAX = 16

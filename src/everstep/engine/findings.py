@@ -87,7 +87,7 @@ def rounding_difference(parameter: str, when: str, source: str, *, is_new: bool)
 def when_last_equal(
     step: int, first_steps: list[int], last_compared_steps: list[int], levelled_steps: list[int]
 ) -> tuple[int, str]:
-    """Return the most recent step with equal weights, and a phrase for messages.
+    """Return the most recent step known to have had equal weights, and a phrase for messages.
 
     The caller needs that step because rounding errors grow with the number of steps since then.
     Each list has one step number for each member, or -1 if the member has no such step:

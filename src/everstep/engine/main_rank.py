@@ -32,8 +32,8 @@ class MainRank:
         self.last_members: tuple[MemberId, ...] = ()
         # This is None before this group's first step.
         self.is_main: bool | None = None
-        # True from when this group loses its place in the quorum until it commits a step again. The
-        # others may train on in that time, so `last_members` may be out of date.
+        # True from when a step's result says that this group is left out, until it commits a step
+        # again. The others may train on in that time, so `last_members` may be out of date.
         self._is_left_out = False
 
     def step_begun(self, presence: Presence, begun: Beginning) -> None:
@@ -56,7 +56,7 @@ class MainRank:
     def first_among(self, presence: Presence, members: Sequence[MemberId]) -> MemberId | None:
         """Return the first contributor that is among `members`, or None if none is known.
 
-        A group that has just joined or was left out knows no contributors, and gets None.
+        A new joiner knows no contributors, and gets None. So does a group with `_is_left_out` set.
 
         The exception is a job that has made no step since it began or resumed. Such a job has no
         contributors yet, and the result is `members[0]`.
@@ -86,7 +86,7 @@ class MainRank:
         """Return this group's index among the contributors that are still in the quorum.
 
         Return None if this group is not one of them. The exception is a job that has made no step
-        since it began or resumed: there, the result is this group's rank in the quorum.
+        since it began or resumed: there, a settled group gets its rank in the quorum.
         """
         with presence.changed:
             replica = presence.replica

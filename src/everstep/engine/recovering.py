@@ -58,7 +58,7 @@ class Recovery:
         self.transfers = QuorumTransfers(presence)
         # The Stepper calls this directly when this group is a joiner.
         self.take_over = TakeOver(presence, state, self.held, self.catch_up, self.transfers)
-        # The newest failure round that `settle` has seen.
+        # The failure round that was the newest when `settle` last began to build a process group.
         self._round = NO_ROUND
         self._is_state_checked = False
         # The steps that this rank has seen commit. All ranks of a group count alike.
@@ -100,8 +100,8 @@ class Recovery:
         A failure may have interrupted a step when only some members had a reduction's result. The
         other members receive that result here.
 
-        On a member that has the state, this call returns only after the joiners have fetched the
-        state. Raises StepInterrupted if a collective fails.
+        A member that has the state waits here while the joiners fetch it. Raises StepInterrupted if
+        a collective fails.
         """
         presence = self._presence
         # A claim has a lineage only if this group has the state, or is to begin the job's history.

@@ -12,7 +12,7 @@ Its less obvious entries are:
     pace      the job's step, speed, loss and checkpoints (core/lighthouse/pace.py)
     missed    the absent groups that the job waits for, because they may hold its weights
     waits     a text that says what the job is waiting for, or ""
-    choice    if groups train on rival weights, a text that asks the operator which to keep; else ""
+    choice    if groups hold rival weights, a text that asks the operator which to keep; else ""
 
 This file builds the entries about the whole job, and group_rows.py those about each group.
 """
