@@ -4,9 +4,9 @@ A request comes from the member itself, or from the operator, who may also stop 
 lighthouse.py passes it on. The member is then noted in JobState's `leaving`, and trains on until
 the members adopt a proposal without it (proposals.py).
 
-The job ends if all its members leave. So the last members may wait for a *successor*, a group that
-joins and takes over the training state (handover.py). This file sets the length of that wait (rule
-G5 of docs/protocol.md).
+When all members are leaving, they are the job's *last members*, and the job would end with them. So
+they may first wait for a *successor*, a group that joins and takes over the training state
+(handover.py). This file sets how long they wait for one to connect (rule G5 of docs/protocol.md).
 """
 
 from everstep.core.lighthouse.failure_rounds import FailureRounds
@@ -49,8 +49,8 @@ class Drains:
     def stop_group(self, group: str, now: float) -> list[Effect]:
         """Have the group leave because the whole job is to stop. It waits for no successor."""
         state = self._state
-        # The operator's stop arrives here once for each group, even for an absent one. Only the
-        # request for a group in the current quorum stops the proposer.
+        # When the operator stops the job, this method is called for each group, even an absent one.
+        # Only a call for a group in the current quorum marks the job as stopped.
         is_in_quorum = any(map(state.is_current, state.known_as(group)))
         if is_in_quorum:
             # From now on the proposer lets every member go, and admits no joiner.
@@ -79,7 +79,7 @@ class Drains:
     # ---- the member asks
 
     def drain_member(self, member: MemberId, now: float) -> list[Effect]:
-        """Have the member leave, as it has asked itself."""
+        """Have the member leave, at its own request."""
         return self._drain(member, now, successor_wait_s=self._wait_for_reader_s(member, now))
 
     def note_reader(self, now: float) -> None:
@@ -91,13 +91,12 @@ class Drains:
 
         Suppose that the last member asks to leave while a reader fetches its state. The reader's
         next AskDonor then finds no donor, and the reader says Hello at once. The member waits for
-        that Hello, so that the reader can take over and the job does not end.
-
-        The result is 0 if no reader is expected. It is also 0 for a member that is leaving already:
-        that member's request means that it wants to stop waiting (`_cut_wait_short`).
+        that Hello, so that the reader can become its successor.
         """
         is_reader_expected = now < self._reader_expected_until
-        return READER_TIMEOUT_S if is_reader_expected and member not in self._state.leaving else 0.0
+        # A member that is leaving already, and asks to leave again, wants to go without waiting.
+        is_first_request = member not in self._state.leaving
+        return READER_TIMEOUT_S if is_reader_expected and is_first_request else 0.0
 
     # ---- whoever has asked
 
@@ -120,8 +119,8 @@ class Drains:
             now + successor_wait_s if are_all_leaving and successor_wait_s else None
         )
         event = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
-        # The operator asks only once, so the request must survive a restart of the lighthouse.
-        # Both paths below therefore write the journal.
+        # The request must survive a restart of the lighthouse, since the operator does not send it
+        # again. Both paths below therefore write the journal.
         proposal_effects = self._proposer.propose(now)
         if proposal_effects:
             # The effects of a proposal include that write.
@@ -129,18 +128,17 @@ class Drains:
         return [event, state.persist()]
 
     def _cut_wait_short(self, now: float) -> list[Effect]:
-        """Stop waiting for a successor to connect, because a second request to leave has come.
+        """Let the last members go without waiting any longer for a successor to connect.
 
-        Suppose that the operator has drained the last member, which now waits for a successor. Then
-        one of two things happens:
+        For example, the operator has drained the last member, which now waits for a successor. Then
+        the member's node is preempted, so the member asks to leave at once.
 
-        - The operator stops the job. `propose` then lets all members go, without any wait.
-        - The member asks to leave, because its node is preempted. `propose` then lets the member
-          go too, unless a successor has connected already. That successor still gets a short time
-          to get ready (handover.py).
+        A successor that has connected already still gets a short time to get ready (handover.py).
+        Exception: if the operator has stopped the job, all members go regardless of any successor.
         """
-        awaits_connection = self._proposer.handover.successor_deadline is not None
-        if awaits_connection or self._proposer.is_stopped:
+        has_wait_to_cancel = self._proposer.handover.successor_deadline is not None
+        # A stopped job needs the proposal that lets all members go, even with no wait to cancel.
+        if has_wait_to_cancel or self._proposer.is_stopped:
             self._proposer.handover.successor_deadline = None
             return self._proposer.propose(now)
         return []

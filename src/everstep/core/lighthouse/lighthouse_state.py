@@ -91,7 +91,7 @@ class JobState:
 
         leaving    It was asked to leave at a step boundary, and still trains.
         departed   It has said Goodbye, but is still in the quorum or in a proposal.
-        suspects   It seems to have failed. Until the Grant, it may still be cleared.
+        suspects   It seems to have failed. The suspicion may still be dropped before the Grant.
         left_out   The latest Grant has evicted it, and its agent may have to kill it.
 
     These are about who may hold the training state, and hold replica_ids:
@@ -132,7 +132,7 @@ class JobState:
         # `record.forgotten` is the journal's copy of the names in `missed`. None means that no
         # group is missed. An empty tuple means that some group may be, but its name is unknown.
         misses_unnamed_groups = record.forgotten == ()
-        # An unknown group may hold state. Like an entry in `missed`, this prevents a new history.
+        # Whether a group of unknown name may hold state. Such a group prevents a new history.
         self.are_holders_unknown = is_journal_damaged or misses_unnamed_groups
         self.strangers: dict[str, Stranger] = {}
         self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
@@ -143,7 +143,7 @@ class JobState:
         self.lighthouse = record.lighthouse
         self.epoch = record.epoch + 1
         self.seq = 0
-        # The highest quorum id issued so far. Exception: `adopt_branch` sets a higher, unused id.
+        # An upper bound on the quorum ids issued under this record, usually the most recent one.
         self.newest = record.newest
         # The highest quorum id that the lighthouse has read, in the journal or in a Hello. A Hello
         # with a higher id may show that the record is outdated (old_record.py).
@@ -167,7 +167,7 @@ class JobState:
         self.gaps: tuple[Gap, ...] = record.gaps  # the ranges of skipped quorum ids
         if was_served_before:
             self._skip_ids_that_may_be_used(record)
-        self._last_incarnation = self.incarnation_limit  # any up to the limit may be in use
+        self._last_incarnation = self.incarnation_limit  # all reserved ones may be in use already
         if self.ended:
             # An ended job's training state is obsolete. The record normally lists its branch as
             # obsolete already, but not if an earlier release has written the record.
@@ -373,27 +373,29 @@ class JobState:
     def adopt_branch(self, quorum: Quorum, branch: Branch) -> None:
         """Let the job go on from the training state that some strangers hold.
 
-        `branch` led to that state, and ends with `quorum`. This makes `quorum` the current one, and
-        forgets the record's own quorums.
+        `branch` led to that state, and ends with `quorum`. The record forgets its own quorums, and
+        continues `branch` instead, with `quorum` as the current quorum.
         """
         self.forget_quorums()
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
-        # Take over the branch's ids. Then go on in an epoch above all that may have been used
-        # (`_skip_ids_that_may_be_used` explains `ids_above`). `begin_epoch` notes the ids between
-        # `self.newest` and the new epoch as a gap.
         self.newest = branch.newest
         self.gaps = branch.gaps
-        self.begin_epoch(max(self.epoch, self.config.ids_above, quorum.id.epoch) + 1)
-        # Later, a process of another branch may say Hello with an id from that gap. If its id were
-        # above `highest_id_seen`, the lighthouse could drop the adopted quorum as outdated
-        # (old_record.py). To prevent that, raise `highest_id_seen` above the whole gap.
-        above_gap = QuorumId(self.epoch, seq=0)  # no quorum gets this id: `seq` counts from 1
-        self.highest_id_seen = above_gap
-        # Raise `newest` too, so that the protection survives a restart of the lighthouse. The
-        # journal stores `newest`, and a restarted lighthouse sets `highest_id_seen` from it.
-        self.newest = above_gap
+        # Future quorums need an unused epoch. `ids_above` is a bound, taken from the clock, on the
+        # epochs that earlier lighthouses have used.
+        highest_used_epoch = max(self.epoch, self.config.ids_above, quorum.id.epoch)
+        self.begin_epoch(highest_used_epoch + 1)
+
+        # A process of another branch may still connect, and name a quorum that the record lacks.
+        # The lighthouse could then drop the adopted quorum as outdated, if the named id is above
+        # `highest_id_seen` (old_record.py). To prevent that, count all earlier epochs' ids as seen.
+        start_of_epoch = QuorumId(self.epoch, seq=0)  # no quorum gets this id: `seq` counts from 1
+        self.highest_id_seen = start_of_epoch
+        # A restarted lighthouse sets `highest_id_seen` from the journal's copy of `newest`. Raise
+        # `newest` too, so that those ids still count as seen after a restart.
+        self.newest = start_of_epoch
+
         self.ended = False
         self.is_state_given_up = False
         self.start_step = 0
@@ -401,11 +403,13 @@ class JobState:
         self.stuck.clear()
         hellos = [stranger.hello for stranger in self.strangers.values()]
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
-        # A group stays in `missed` only if its state is known to be on another branch.
+        # Stop waiting for the missed groups, except those whose state is known to be on another
+        # branch.
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
             missed_branch = stranger.branch if stranger is not None else missed.branch
-            if missed_branch is None or branch.continues(missed_branch):
+            is_on_other_branch = missed_branch is not None and not branch.continues(missed_branch)
+            if not is_on_other_branch:
                 self.stop_missing(name)
 
     # ---- incarnations
