@@ -12,6 +12,10 @@ An *attempt* is one try at a step. A *unit* is the reductions whose results the 
 such as those of one backward pass. The *journal* holds the attempt's units (journal.py). A *header*
 is a small reduction that tells every member which samples each has put into the step (header.py).
 
+An *optional* reduction is one that the step can do without. There is one kind: the broadcast of a
+module's buffers before a forward pass (shared_buffers.py). That broadcast works only while all
+members make the same number of forward passes.
+
 `presence.process_group` is the process group that connects this rank with the same rank of the
 other replica groups. But `presence.group_rank` and `presence.group_size` are about this replica
 group.
@@ -113,8 +117,8 @@ class Stepper:
         # Whether the quorum has a group that has returned after a failure. This is updated at the
         # end of each attempt, to the same value on all ranks of this group.
         self.has_returned_members = False
-        # Whether `reduce_optional` may be used. It becomes False for good if the members' scripts
-        # turn out to ask for optional reductions at different points.
+        # Whether `reduce_optional` may be used. It becomes False for good once the members' scripts
+        # make different numbers of forward passes, or are likely to.
         self.makes_optional = True
         # The Engine sets this while the script runs its end-of-epoch code. An attempt that
         # begins meanwhile does not write the checkpoint that is due.
@@ -156,12 +160,14 @@ class Stepper:
     def begin(self) -> bool:
         """Settle in the quorum, and begin an attempt. Return False if one has begun already.
 
-        This joins, builds a process group and recovers as needed, and is cheap otherwise.
+        This saves a checkpoint, joins, builds a process group and recovers as needed. It is cheap
+        when none of these is needed.
 
         Exception: a follower begins without settling if its leader has begun the attempt already
-        (`replica.has_leader_begun`). The leader's script may be waiting for the follower in a
-        collective of the script's own. If another member fails then, this group can settle in the
-        next quorum only after that collective. A follower that waited to settle would deadlock.
+        (`replica.has_leader_begun`). That avoids a deadlock. Suppose that the leader's script is
+        waiting for the follower in a collective of the script's own, and another member fails. The
+        group needs its leader in order to settle in the next quorum. If the follower waited to
+        settle, the two ranks would wait for each other.
         """
         if self._begun is not None:
             return False
@@ -170,7 +176,7 @@ class Stepper:
             # Saving a checkpoint may need all ranks, since `state_dict()` may be a collective.
             # Without a lighthouse, the ranks may hear of a request to leave at different times. One
             # rank could then raise GroupDrained below, while another waits for it in the save.
-            # To prevent that, such a group saves early, before any rank can raise.
+            # To prevent that, such a group saves here, ahead of the usual save further down.
             self._save_if_due()
         with self._presence.changed:
             # Begin no attempt in these two cases:
@@ -436,9 +442,12 @@ class Stepper:
     def _give_up_optional(self, quorum: Quorum) -> None:
         """Turn optional reductions off if they are why the members' operations differ.
 
-        The members decide that together. If they turn the reductions off, this raises
-        StepInterrupted. The error forces a new process group, which is the only way out of an
-        operation that some members have begun already. Otherwise this just returns.
+        For example, one member makes an extra forward pass. That member broadcasts its buffers,
+        while the others reduce their gradients.
+
+        The members decide together whether to turn the reductions off. If they do not, this just
+        returns. If they do, this raises StepInterrupted. The error forces a new process group,
+        which is the only way out of an operation that some members have begun already.
         """
         # This member's operation in the mismatch is either optional, or required by the step.
         is_own_operation_required = not self._journal.awaits_optional

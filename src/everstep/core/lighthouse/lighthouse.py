@@ -341,8 +341,9 @@ class LighthouseMachine:
         # and the journal has since lost it. What happens then depends on the proposal:
         # - It has joiners. The members wait for the joiners, but this lighthouse does not know whom
         #   to let in. It opens a round to end that wait.
-        # - It only removes leavers. The members train on, and no round is needed. A round would
-        #   even be risky: a leaver's outdated answer could cost the others their training state.
+        # - It only removes leavers. The other members train on, and no round is needed. A round
+        #   would even be risky. A leaver could answer it with the step at which it has stopped. If
+        #   the Grant went on from that step, the other members would lose their newer weights.
         if message.has_joiners and self._is_lost_proposal(quorum_id) and state.round is None:
             why = f"quorum {quorum_id} was adopted, whose proposal the journal has lost"
             return self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
@@ -379,6 +380,7 @@ class LighthouseMachine:
             return []
         # With `steps_aside`, no collective has failed: a partial member wants to leave the quorum.
         # In the round it will answer that it holds no training state, so the Grant leaves it out.
+        # The cause WARMING_UP says that the member has not failed.
         if message.steps_aside and state.round is None:
             return self._rounds.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)
         if message.peer is not None:
@@ -522,6 +524,7 @@ class LighthouseMachine:
     def is_missed(self, group: str, now: float) -> bool:
         """Return whether this group is being waited for, or may hold state outside the quorum."""
         state = self._state
+        # `known_as` lists the group's incarnations that are in the quorum or in a proposal.
         may_hold_state_outside_quorum = group in state.missed and not state.known_as(group)
         if may_hold_state_outside_quorum:
             return True
@@ -529,7 +532,7 @@ class LighthouseMachine:
         return group in awaited_groups
 
     def drain_grace_s(self) -> float:
-        """Return how long the job's groups wait for each other when they are to leave."""
+        """Return how long a group has for leaving: the longest `drain_grace_s` of any group."""
         return max(map(leaving.grace_of, self._roster.peers()), default=leaving.GRACE_S)
 
     def can_keep(self, group: str, now: float) -> bool:

@@ -221,8 +221,8 @@ class Replica(ReplicaState):
             return
         self.config = dataclasses.replace(self.config, start_step=step)
         if self.lineage is not None:
-            # The member has begun a history already, as its founder or without a lighthouse. This
-            # method is called only before the first commit, so the history's start can still move.
+            # The member has begun a history already. That history's start can still move, because
+            # this method is called only before the first commit.
             self.lineage = genesis(self.lineage.history, step)
 
     def _train_alone(self, history: str) -> None:
@@ -360,8 +360,9 @@ class Replica(ReplicaState):
                 f"grant {grant.quorum_id} leaves out its receiver {self.member}"
             )
         action_name = self._apply_action(grant)
-        # A member is *relieved* once all members that started before it have finished the job.
-        # A further step would go past the job's end, so it votes on none (`_ends_with_job`).
+        # A group that was restarted after a failure may still be in its loop when the others finish
+        # the job. The Grant then names the group as *relieved*, which means that the group leaves
+        # instead of voting on another step (`_ends_with_job`).
         self.is_relieved = self.is_relieved or self.member in grant.relieved
         self._proposals.clear()
         self.is_frozen = False
@@ -408,7 +409,11 @@ class Replica(ReplicaState):
         return action_name
 
     def _switch(self, switch: Switch) -> list[Effect]:
-        """Enter the quorum to which the lighthouse invites this member, if it has no state (L4)."""
+        """Enter the quorum to which the lighthouse invites this joiner (L4).
+
+        A member that has a `lineage` ignores the invitation. `switch.founding` is set only if the
+        quorum begins a new history, and is then that history's first lineage.
+        """
         next_quorum = self._resolve(switch.quorum_id, switch.members)
         if next_quorum is None or self.lineage is not None:
             return []
@@ -438,8 +443,8 @@ class Replica(ReplicaState):
             # A new history begins, so this member's failures to join the old one no longer count.
             self.is_away = False
             self._setbacks.clear()
-        # In a new history, the founder's initial state counts, and the others will fetch it.
-        # Without a founder, every member's own initial state counts.
+        # A new history begins with the initial state of one member, the *founder*. The other
+        # members will fetch that state. Without a founder, each member keeps its own initial state.
         if switch.founding is not None and switch.founder in (None, self.member):
             self.lineage = switch.founding
             self._has_older_state = False
@@ -539,9 +544,9 @@ class Replica(ReplicaState):
         self.partial = dict.fromkeys(self.plan.partial, Standing.ENTERED)
         if self.is_partial and self._is_below_minimum(self.quorum):
             # Too few whole members are left to commit a step. So this partial member steps aside,
-            # and joins again without running along (P1). It gives LATE as its reason, although it
-            # is not late. Any other reason would count toward the limit at which a group gives up
-            # joining (partial.py).
+            # and joins again without running along (P1).
+            # A group that steps aside too often gives up joining (partial.py). Only the reason LATE
+            # is exempt from that limit. So the member gives that reason, although it is not late.
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
             return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
@@ -821,6 +826,7 @@ class Replica(ReplicaState):
         """Whether this partial member is in its first steps, and may step aside if late (P6)."""
         if not self.is_partial or self.is_away or self.has_left or not self._link.is_up:
             return False
+        # `pace_s` is how long the whole members compute between two collectives, or 0 if unknown.
         knows_pace = self.plan is not None and self.plan.pace_s > 0
         return knows_pace and self.stopwatch.steps < COLD_STEPS
 
