@@ -83,7 +83,7 @@ class _Progress:
     proven: set[ChunkName] = dataclasses.field(default_factory=set)
     # A check has had to *repair* this rank's weights: to replace some with the donor's.
     was_repaired: bool = False
-    # This rank's optimizer has stepped since the entry. A repair resets this to False.
+    # This rank's optimizer has stepped since the entry, or since `was_repaired` was last set.
     has_stepped: bool = False
     # The number of checks at which this script lacked an object that the donor's script has.
     lacking_steps: int = 0

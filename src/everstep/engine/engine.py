@@ -688,7 +688,8 @@ class Engine:
         """Raise ConfigError if the optimizer would change wrapped weights before the vote.
 
         torch calls this hook before the step of every optimizer in the process, wrapped or not.
-        In a script that wraps nothing, the hook also joins the job before the first update.
+        In a script that wraps nothing, the hook also joins the job before the first update of a
+        registered module.
         """
         is_within_backward = backward_pass_id() >= 0
         if self.has_open_step or is_within_backward:
@@ -700,6 +701,8 @@ class Engine:
     def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a script that wraps nothing is about to train a registered module."""
         # `holdings.has_modules` says that the script has handed a module to a wrapper or to DiLoCo.
+        # In a group of several ranks, it is also True once `copies_of_all` has added the registered
+        # modules.
         if self._presence is None or self._has_optimizer or self.holdings.has_modules:
             return False
         # torch.distributed.checkpoint steps with a learning rate of 0, only to create the

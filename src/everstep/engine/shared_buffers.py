@@ -105,7 +105,7 @@ class SharedBuffers:
         self.are_shared_at_start = True
 
         self._step = _Step()
-        # The kept values, from the vote of the most recent step that has committed.
+        # The kept values, from the most recent step that has committed or that the script skipped.
         self._kept: _Kept | None = None
         # How the script calls the module, as far as this process has seen.
         self._is_wrapper_called = False
@@ -171,8 +171,8 @@ class SharedBuffers:
         if not self.are_shared:
             return False
         holds_part_of_model = copies is None and self._engine.presence.group_size > 1
-        # The broadcast needs all groups to make the same number of forward passes. The stepper sets
-        # `makes_optional` to False once the numbers differ, or are likely to. That turns off all
+        # The broadcast needs all groups to make the same number of forward passes.
+        # `makes_optional` becomes False once the numbers differ, or are likely to. That stops all
         # *optional* reductions, which a step can do without, and this broadcast is one of them.
         return not holds_part_of_model and self._engine.stepper.makes_optional
 

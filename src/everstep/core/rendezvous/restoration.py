@@ -29,8 +29,8 @@ class ReturnWindow:
 
     The window opens when the lighthouse sets up the rendezvous, and lasts `return_timeout_s`. If
     the rendezvous learns in this time that the lighthouse has restarted, it waits for its earlier
-    nodes until the window ends. It learns of a restart from `config.has_run_before`, or from a
-    node's hello.
+    nodes until they are all back or the window ends. It learns of a restart from
+    `config.has_run_before`, or from a node's hello.
     """
 
     def __init__(self) -> None:
