@@ -59,13 +59,13 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
         # `unanswered` lists the members whose answers the round still waits for. A round normally
         # stops waiting for a *suspect*, which is a member that seems to have failed.
         is_answer_needed = member in state.round.unanswered
-        # Skip a member from which the job needs nothing: another member has the state, and the
-        # round can be decided without this one.
+        # Skip a member if another one has answered with the state, and the round does not wait for
+        # this one's answer.
         if has_holder_answered and not is_answer_needed:
             continue
-        # The job needs this member, for its answer or for its state. It is missed in two cases:
-        # 1. The member has never connected to this lighthouse. `return_deadlines` lists such
-        #    members, each with the time by which it must connect.
+        # The job may need this member, for its answer or for its state. It is missed in two cases:
+        # 1. The member has never connected to this lighthouse, or only as a stranger.
+        #    `return_deadlines` lists such members, each with the time by which it must connect.
         # 2. The member is a suspect, and the round waits for no more answers. While answers are
         #    outstanding, one of them may show that another member has the state.
         has_never_connected = member in state.return_deadlines
@@ -84,7 +84,7 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
 def _has_newer_joiner(state: JobState, member: MemberId) -> bool:
     """Return whether a newer process of the member's group waits to join.
 
-    Such a joiner is proof that the old member is dead (founding.py), so the group is not missed.
+    With such a joiner, the old member counts as dead (founding.py), so the group is not missed.
     """
     is_newer_process_connected = state.roster.is_replaced(member)
     if not is_newer_process_connected:

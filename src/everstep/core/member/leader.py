@@ -292,9 +292,9 @@ class Leader(Replica):
                 return quorum_id == self._quorum_id
             case UnitReduced(quorum_id, unit):
                 is_current = key == self._step_key and quorum_id == self._quorum_id
-                # The scripts get a unit's results once the unit is counted. There are two cases in
-                # which it must not be counted:
-                # - The group is frozen. It keeps the count that it has until the failure round ends.
+                # The scripts get a unit's results once the unit is counted. Even a current unit
+                # must not be counted in these cases:
+                # - The group is frozen. It keeps its count until the failure round ends.
                 # - The group has left the job. The followers' scripts then stop waiting for the
                 #   unit, and the leader's script must not go on alone with the results.
                 may_count = not self.is_frozen and not self.has_left
@@ -322,8 +322,8 @@ class Leader(Replica):
                 return super().receive(reports[LEADER_RANK], now)
             case StateRecovered():
                 if self.lineage is not None:
-                    # A group with a lineage has its training state already. It must not apply a
-                    # fetched state over that one.
+                    # A group with a lineage has its training state already, or runs along. It must
+                    # not apply a fetched state over what it has.
                     return []
                 # If replica.py accepts the event, it sets the lineage. That is the sign for every
                 # rank to apply what it has fetched. The followers get the lineage in the next View.

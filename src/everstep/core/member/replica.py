@@ -382,10 +382,10 @@ class Replica(ReplicaState):
         """Commit, abort or go on with the step. Return the name of that action, for the log.
 
         Usually `grant.action` says which of the three to do. The exception is a failure that
-        strikes when only some members have seen the result of a vote. Those members have committed
-        or aborted already, and the Grant names the step and attempt that they have reached. The
-        other members catch up by a *late* commit or abort. They can ignore `grant.action`, which is
-        always GO_ON in that situation.
+        strikes when only some of the survivors have seen the result of a vote. Those members have
+        committed or aborted already, and the Grant names the step and attempt that they have
+        reached. The other members catch up by a *late* commit or abort. They can ignore
+        `grant.action`, which is always GO_ON in that situation.
         """
         action_name = grant.action.name.lower()
         if self.step < grant.step:

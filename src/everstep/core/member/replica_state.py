@@ -183,8 +183,8 @@ class ReplicaState:
         self.lets_in = False
         # This member has dropped its training state, but the tensors still hold the old values.
         self._has_older_state = False
-        # This joiner has failed to catch up, and has stepped aside. It may join again only when its
-        # script begins another iteration.
+        # This joiner has stepped aside, or has left the quorum while it ran along. Unless a new
+        # history begins, it may join again only when its script begins another iteration.
         self.is_away = False
         self._setbacks = Setbacks()
         # This joiner has failed to copy the state in pieces. So the others must pause while the
@@ -474,7 +474,8 @@ class ReplicaState:
         if not self.holds_state:
             # Heartbeats carry the report on a fetch until `_recovery_until`. While the group lacks
             # the state, each heartbeat postpones that time. So the final report is still repeated
-            # for about REPORT_REPEAT_S after the group has got the state.
+            # for about REPORT_REPEAT_S after the group has got the state, even if other ranks of
+            # the group fetch for longer than this rank.
             self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
         failed_save = None
@@ -531,8 +532,8 @@ class ReplicaState:
         A *move* is what the training thread must do next (`next_move`). That thread calls this
         under the lock, before it makes the move.
         """
-        # A whole failure round may have passed while the script computed. The only trace of it is
-        # a new id in `self.round`.
+        # A whole failure round may have passed while the script computed. A new id in `self.round`
+        # shows that.
         is_new_round = self.round != self._round_booked
         if (self.is_in_doubt or is_new_round) and self.lineage is not None:
             self.stopwatch.note_failure(now)
