@@ -137,7 +137,7 @@ class Stepper:
     def is_open(self) -> bool:
         """Whether the attempt has reduced something, and so needs a vote.
 
-        Optional reductions do not count. Any other reduction comes with a header.
+        Optional reductions do not count. After any other reduction, the attempt has a header.
         """
         return self._begun is not None and bool(self._attempt.headers)
 
@@ -180,7 +180,7 @@ class Stepper:
             self._save_if_due()
         with self._presence.changed:
             # Begin no attempt in these two cases:
-            # - This process trains without a lighthouse, and was asked to leave.
+            # - This process trains alone, without a lighthouse, and was asked to leave.
             # - The group has left the job. Exception: a follower still begins an attempt that its
             #   leader has begun.
             if self._presence.is_leave_requested or (
@@ -249,8 +249,8 @@ class Stepper:
             if not is_carried:
                 self._journal.append(header)
         elif bucket is not None:
-            # A later bucket of the pass sends no header. It needs the pass's header only to scale
-            # its result.
+            # A later bucket of the pass sends no header. It needs the pass's header to scale its
+            # result, and to know whether this member's gradients count.
             bucket.header = headers[-1]
 
     def _issue_if_possible(self) -> None:
@@ -426,9 +426,9 @@ class Stepper:
             with self._presence.reporting_failure(quorum.id):
                 if isinstance(error, OperationsDiffer):
                     # The members have issued different operations. If an optional reduction is the
-                    # cause, `_give_up_optional` turns those reductions off, and raises. Only groups
-                    # of one rank try that, since several ranks could learn of the mismatch at
-                    # different times.
+                    # cause, `_give_up_optional` may turn those reductions off, and then raises.
+                    # Only groups of one rank try that, since several ranks could learn of the
+                    # mismatch at different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
                     # The mismatch remains, so find the group whose script differs from the others.

@@ -46,7 +46,7 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
     if meeting.is_alone or meeting.failover is not Failover.OFF:
         return
     remedy = "give --failover on three or more nodes"
-    # `settings.replica_groups` lists only the groups that are named on the command line.
+    # At this point, automatic groups are not yet listed in `settings.replica_groups`.
     are_groups_automatic = not settings.replica_groups
     # With automatic groups, failover is the default from three nodes on, and needs no option.
     if are_groups_automatic and settings.node.max_nodes == 2:

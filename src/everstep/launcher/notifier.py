@@ -35,7 +35,7 @@ from everstep.link.operate import due_alarms
 # How long the lighthouse may be unreachable (it may be restarting) before a notification is sent.
 OUTAGE_GRACE_S = 30.0
 REQUEST_TIMEOUT_S = 5.0
-# Once no group trains any more, an exiting agent waits this long for the other agents to end too.
+# Once no group trains any more, an exiting agent waits up to this long for the other agents.
 JOB_END_TIMEOUT_S = 10.0
 JOB_END_POLL_S = 0.2
 
@@ -229,8 +229,8 @@ class Notifier:
         """Whether this agent can leave the alarm about the job's end to the lighthouse.
 
         That takes two things. The lighthouse was told how this node's group has ended. And the
-        lighthouse supports alarms, as any answer to a poll shows. It can then give the alarm to any
-        of the job's agents.
+        lighthouse supports alarms, as a successful poll has shown. It can then give the alarm to
+        any of the job's agents.
         """
         return self._lighthouse_knows_end and self._last_answer is not None
 

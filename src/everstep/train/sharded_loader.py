@@ -58,6 +58,7 @@ class ShardedLoader(Generic[Shard]):
     # A group calls `state_dict()` on its shard's loader every STATE_EVERY batches. Every
     # STATE_EVERY steps, it shares the newest result with the other groups. A group that takes the
     # shard over thus rereads at most STATE_EVERY batches, plus the batches of STATE_EVERY steps.
+    # If several ranks take the batches in turn, these numbers are per rank.
     STATE_EVERY = 100
 
     def __init__(
