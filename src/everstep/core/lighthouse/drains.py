@@ -103,7 +103,7 @@ class Drains:
     def _drain(self, member: MemberId, now: float, *, successor_wait_s: float) -> list[Effect]:
         """Have the member leave at a step boundary.
 
-        If all members are then leaving, they wait up to `successor_wait_s` for a successor.
+        If all members are then leaving, a successor has `successor_wait_s` to connect.
         """
         state = self._state
         if not state.is_current(member):

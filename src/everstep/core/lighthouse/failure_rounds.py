@@ -326,7 +326,8 @@ class FailureRounds:
     def _judge_paths(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
         """Suspect the members that must be left out because of a broken path.
 
-        A *broken path* is a pair of members that cannot reach each other. One of the two must go.
+        A *broken path* is a pair of members that cannot reach each other. If the path stays
+        broken, one of the two must go (broken_paths.py).
         """
         state = self._state
         assert state.round is not None

@@ -3,7 +3,8 @@
 All parts of the lighthouse's state machine share one JobState, which also holds the job's settings
 (job_config.py) and its processes (roster.py). `JobState.persist` builds the job's *record*, which
 is the part of the JobState that the journal stores. A record has an id, which stays the same over
-all its updates. If the journal is lost, the job begins a new record with another id.
+its updates. If the journal is lost, the job begins a new record with another id. The id also
+changes when `JobState.adopt_branch` takes over a branch from another record.
 
 Where a group "holds state", that means the training state: the weights and all that goes with them.
 A *branch* is the sequence of quorums that one training state has gone through (core/branches.py).
@@ -199,11 +200,11 @@ class JobState:
         """Skip the epochs and incarnations that may have been issued since this record was written.
 
         The record may be an old copy that somebody has restored, and nobody knows how many ids were
-        issued after it. The clock gives a safe bound.
+        issued after it. The wall clock gives a bound, provided that it has not been set back.
 
-        `ids_above` is the number of seconds since a fixed date. A job uses less than one epoch a
-        second, so every epoch used so far is at most `ids_above`. Likewise, a job uses fewer than
-        INCARNATIONS_RESERVED incarnations a second.
+        `ids_above` is the number of seconds since a fixed date. A job normally uses less than one
+        epoch a second, and then every epoch used so far is at most `ids_above`. Likewise, a job
+        normally uses fewer than INCARNATIONS_RESERVED incarnations a second.
         """
         ids_above = self.config.ids_above
         self.epoch = max(self.epoch, ids_above + 1)
@@ -228,7 +229,7 @@ class JobState:
         It is suspected if it stays away past `until`.
         """
         self.return_deadlines[member] = until
-        # `watch(member, t)` sets the deadline to t + heartbeat_timeout_s, which here is `until`.
+        # After `watch(member, t)`, a silent member is suspected at t + heartbeat_timeout_s.
         self.detector.watch(member, until - self.config.heartbeat_timeout_s)
 
     def extend_deadlines(self, seconds: float) -> None:
@@ -380,6 +381,7 @@ class JobState:
         self.lighthouse = branch.lighthouse
         self.history = branch.history
         self.current = quorum
+        # Take over the branch's ids first, so that `begin_epoch` notes the gap that follows them.
         self.newest = branch.newest
         self.gaps = branch.gaps
         # Future quorums need an unused epoch. `ids_above` is a bound, taken from the clock, on the
