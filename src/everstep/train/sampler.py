@@ -337,7 +337,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def is_at_end(self) -> bool:
-        """Whether the epoch's last batch is drawn. The epoch is over once this step commits."""
+        """Whether the epoch's last batch is drawn."""
         return self._blocks.is_at_end(self._loop_epoch)
 
     @property
