@@ -132,22 +132,30 @@ def test_inner_steps_are_refused_until_the_optimizer_of_the_outer_ones_is_wrappe
         assert outer.step()
 
 
-def test_local_sgd_by_hand_keeps_the_steps_that_come_before_the_first_average():
-    def script(manager, group):
-        net = torch.nn.Linear(1, 1, bias=False)
-        net.weight.data.zero_()
-        manager.register("model", net)
-        local = sgd(net, lr=1.0)
-        for _ in range(3):
-            local.zero_grad()
-            net(torch.tensor([1.0 + 2 * group])).backward()
-            local.step()
-            for weight in net.parameters():
-                dist.all_reduce(weight.data, dist.ReduceOp.AVG, manager.process_group)
-            assert manager.should_commit()
-        return net.weight.item()
+def local_sgd_by_hand(manager, group, evaluates_first):
+    net = torch.nn.Linear(1, 1)
+    net.weight.data.zero_()
+    net.bias.data.zero_()
+    manager.register("model", net)
+    local = sgd(net, lr=1.0)
+    if evaluates_first:
+        manager.evaluate([torch.ones(1)], net)
+    for _ in range(3):
+        local.zero_grad()
+        (net(torch.ones(1)) * (1 + 2 * group)).backward()
+        local.step()
+        for weight in net.parameters():
+            dist.all_reduce(weight.data, dist.ReduceOp.AVG, manager.process_group)
+        assert manager.should_commit()
+    return net.weight.item(), net.bias.item()
 
-    assert run_groups(2, script) == [3 * -2.0] * 2
+
+def test_local_sgd_by_hand_keeps_the_steps_that_come_before_the_first_average():
+    assert run_groups(2, local_sgd_by_hand, False) == [(-6.0, -6.0)] * 2
+
+
+def test_local_sgd_by_hand_keeps_its_first_step_also_after_an_evaluation_by_several_ranks():
+    assert run_groups(2, local_sgd_by_hand, True, on=Processes(ranks=2)) == [(-6.0, -6.0)] * 4
 
 
 def with_zero(manager, group, kind, folder):

@@ -700,10 +700,7 @@ class Engine:
 
     def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a script that wraps nothing is about to train a registered module."""
-        # `holdings.has_modules` says that the script has handed a module to a wrapper or to DiLoCo.
-        # In a group of several ranks, it is also True once `copies_of_all` has added the registered
-        # modules.
-        if self._presence is None or self._has_optimizer or self.holdings.has_modules:
+        if self._presence is None or self._has_optimizer or self.holdings.has_wrapped_modules:
             return False
         # torch.distributed.checkpoint steps with a learning rate of 0, only to create the
         # optimizer's state. That is no training, so such parameter groups are left out.

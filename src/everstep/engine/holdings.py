@@ -95,6 +95,8 @@ class Holdings:
         """`comparison` compares weights between groups, and knows all modules and optimizers."""
         self._comparison = comparison
         self._held: dict[str, _Held] = {}
+        # Whether the script has handed a module to a wrapper, or to DiLoCo.
+        self.has_wrapped_modules = False
         # This makes the ranks' copies equal, and checks that they stay so. It is None if the group
         # has one rank, or if the Manager is not running.
         self._copies: Copies | None = None
@@ -134,15 +136,11 @@ class Holdings:
         if the script's next line copies the weights, for a target network or a moving average.
         """
         held = self._held[name] = _Held(module, _declared_holding(ranks, module), shares_buffers)
+        self.has_wrapped_modules = True
         # With nothing declared and no automatic groups, it is too early to decide: the script may
         # yet call init_process_group().
         if held.declared is not None or grouping() is Grouping.AUTOMATIC:
             self._decide_once(name)
-
-    @property
-    def has_modules(self) -> bool:
-        """Whether the script has handed a module to a wrapper, or to DiLoCo."""
-        return bool(self._held)
 
     def copies_of(self, name: str) -> Copies | None:
         """Return the Copies object if the ranks hold copies of this module, and else None.
