@@ -47,6 +47,7 @@ class EverstepOptions:
         "Replica groups on this node, which split its GPUs. With auto, each node is a group, "
         "or each worker if there is one node.",
         metavar="N|auto",
+        # "One world" means a job without replica groups, as under torchrun.
         default_in_words="auto if the script trains copies of one model, else one world",
     )
     replica_group_id: str | None = option(
@@ -59,6 +60,8 @@ class EverstepOptions:
     num_replica_groups: int | None = option(
         COUNT,
         "How many groups the first step waits for, on all nodes together.",
+        # Nodes "have ranks" when --node-rank or a scheduler numbers them. If the job needs 4 nodes
+        # for its groups and 6 are started, nodes 4 and 5 wait as spares (named_groups.py).
         more_help="If nodes have ranks, groups beyond this number are spares.",
         metavar="N",
         default_in_words="the groups of this node, if it is the only one",
@@ -110,6 +113,9 @@ class EverstepOptions:
         metavar="HOST:PORT",
         default_in_words="a node of the job runs one",
     )
+    # `default="0"` only makes this option a switch, which takes no value. If the user gives neither
+    # --failover nor --no-failover, meeting.py decides. For example, it turns failover on for a job
+    # that has `--replica-groups auto` and three or more nodes.
     failover: bool = option(
         FLAG,
         "If the lighthouse's node is lost, another of three or more nodes takes over.",
@@ -355,6 +361,9 @@ class FtLauncherOptions:
     ignore_missing_fault_tol_cfg: bool = switch(
         "The file of --ft-cfg-path need not have that section."
     )
+    # A rank that exceeds one of the limits below counts as hung. A *section* is a named part of the
+    # script, such as "save". A *learned* limit comes from the times that the ranks have taken so
+    # far (core/hangs/limits.py).
     ft_initial_rank_heartbeat_timeout: float | None = option(
         LIMIT,
         "The limit from the script's start to its first heartbeat or section.",
@@ -378,6 +387,7 @@ class FtLauncherOptions:
         "The signal for a hung rank's process group. SIGKILL follows after --ft-kill-after.",
         default="SIGKILL",
     )
+    # A script can *calculate* limits from its own measurements, with a RankMonitorClient.
     ft_timeouts: str = option(
         choice("auto", "given"),
         "With auto, missing limits are learned. With given, only limits that you set or "
