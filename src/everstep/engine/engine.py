@@ -9,7 +9,7 @@ thread, except `drain` and `report_error`.
 
 A step *begins* at the first sign of it, such as a draw from the sampler or a forward pass. That is
 where state is sent to joiners, taken over, or saved. The step is *open* once the script has reduced
-gradients or a tensor of its own in it. Only a vote can end it.
+gradients or a tensor of its own in it. An open step ends only with a vote.
 
 An *entrance* is a call at which an iteration of the script's loop begins (entrances.py). Joiners
 should take the state over there. So the *gate* (step_gate.py) holds a step back in two cases:
@@ -301,10 +301,11 @@ class Engine:
         self.live_state.register(name, save, load, may_replace=self.has_ever_begun)
 
     def load_unless_forward_follows(self, name: str) -> None:
-        """Give the job's state to a part that the script has just registered, and may use at once.
+        """Load the job's state into a newly registered part, since the script may use it at once.
 
-        If the step's forward pass is still to come, that pass loads the part instead. Until then
-        the script may still be setting the part up, as by making a scheduler for an optimizer.
+        Exception: if the step's forward pass is still to come, that pass loads the part instead.
+        Until then the script may still be setting the part up. It may make a scheduler for a new
+        optimizer, for example.
         """
         so_far = self.step_so_far
         has_run_forward = so_far.has_forward or so_far.has_gradients
@@ -334,9 +335,10 @@ class Engine:
 
     def _open_checkpoints(self) -> None:
         if self.live_state.has_checkpointer:
-            # The agent may have started the workers as one torch.distributed world. Have the agent
-            # restart them as replica groups before they open the checkpoints. Exception: the call
-            # does nothing if the workers might hold different parts of the model.
+            # The workers may still be one torch.distributed world, since `start` asks for replica
+            # groups only in a job with a lighthouse. Have the agent restart such workers as groups
+            # before they open the checkpoints. Exception: the call does nothing if the workers
+            # might hold different parts of the model.
             self.holdings.ask_for_groups()
         self.live_state.checkpoints.open(*self.group_place())
         self._last_step = self.live_state.checkpoints.newest() or self._last_step
@@ -571,7 +573,9 @@ class Engine:
         """End the step: vote, handle any failure, and return the outcome, which all members share.
 
         A non-empty `objection` makes this group vote no, and says why the script skips the update.
-        The step's samples then count with the next step.
+        Unlike after other aborts, the step's samples are then not drawn again. They are recorded
+        as used if the next step commits.
+
         `turn` names the optimizer whose step it is, as `add_optimizer` has returned it.
         """
         self._prepare_vote(turn)
@@ -590,16 +594,16 @@ class Engine:
             self._main_rank.left_out()
         self.advice.step_decided(decision)
 
-        # The script itself may skip an update, as a GradScaler does. The step's samples then count
-        # with the next step, and the modules keep their buffers as if the step had committed.
+        # The script itself may skip an update, as a GradScaler does. The samplers then do not go
+        # back, and the modules keep their buffers as if the step had committed.
         is_skipped = bool(objection) and not decision.is_left_out
         self.uneven_passes.step_decided(is_committed=decision.committed)
         self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
         self.samples.step_decided(decision, is_skipped=is_skipped)
         self.step_so_far = StepSoFar()
         # Compare the weights between this group's ranks. A group that runs along skips that, since
-        # its ranks take the state over at different speeds. `decision.step` already counts this
-        # step, so the step's own number is one less.
+        # its ranks take the state over at different speeds. `step_committed` numbers the steps from
+        # 0, whereas `decision.step` is 1 after the first commit.
         if decision.committed and not decision.ran_along:
             self.holdings.step_committed(decision.step - 1)
         return decision
@@ -648,14 +652,14 @@ class Engine:
         checkpoints = self.live_state.checkpoints
         self.batches_committed += decision.participants
         self._evaluator.step_committed(decision)
-        # `save_after_epoch` normally resets this. But after its epochs a script may train on
-        # without a sampler, and then that call may never come.
+        # `try_end_epoch` sets this flag, and `save_after_epoch` normally resets it. But after its
+        # epochs a script may train on without a sampler, and may never reach `save_after_epoch`.
         self.stepper.postpones_checkpoint = False
         if presence.group_size > 1 and self.uneven_passes.may_be_uneven(decision.contributions):
             # From now on one group may make more passes in a step than another, and so call
-            # `reduce_optional` more often. A group of one rank waits until that happens, and then
-            # turns optional reductions off (stepper.py). But this group has several ranks, which
-            # could notice a mismatch at different times. So turn optional reductions off now.
+            # `reduce_optional` more often. A group of one rank turns optional reductions off when
+            # it notices such a mismatch (stepper.py). But this group has several ranks, which
+            # could notice the mismatch at different times. So turn optional reductions off now.
             self.stepper.makes_optional = False
         is_first_group = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first_group)
@@ -700,9 +704,10 @@ class Engine:
 
     def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a script that wraps nothing is about to train a registered module."""
-        # `holdings.has_modules` says that the script has handed a module to a wrapper or to DiLoCo.
-        # In a group of several ranks, it is also True once `copies_of_all` has added the registered
-        # modules.
+        # `holdings.has_modules` is True if the script has handed a module to a wrapper or DiLoCo.
+        # A limit of this test: in a group of several ranks, `manager.allreduce` and
+        # `manager.evaluate` can make it True as well (holdings.py). After either call, a script
+        # that wraps nothing is treated here like one that wraps a module.
         if self._presence is None or self._has_optimizer or self.holdings.has_modules:
             return False
         # torch.distributed.checkpoint steps with a learning rate of 0, only to create the
@@ -747,7 +752,8 @@ class Engine:
     def run_in_first_group(self, compute: Callable[[], Any]) -> torch.Tensor:
         """Call `compute` in the lowest-ranked group, and return its numbers in all groups.
 
-        All groups call this together. If no result comes, each of the others calls `compute`.
+        All groups call this together. If the first group delivers no result, as when it has died,
+        each of the other groups calls `compute` itself.
         """
         # An evaluation gives its only batch to the first group, and the sum to all.
         return self.evaluate([None], lambda _: compute(), runs_modules=False)
@@ -876,8 +882,8 @@ class Engine:
         Each is named `replica#incarnation`. Within a step, every rank returns the groups that began
         the step, even if one has died since.
 
-        A group that runs along is not in the list. Such a group returns the list's last name as its
-        own, so that its script makes as many passes as the script of that member.
+        A group that runs along is not in the list. It poses as the last member of the list, and
+        returns that member's name as its own. Its script then makes as many passes as that member.
         """
         begun = self.stepper.current_beginning()
         me = begun.members[-1] if begun.is_partial else begun.member
