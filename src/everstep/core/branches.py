@@ -37,7 +37,10 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
 class Branch(msgspec.Struct, frozen=True, array_like=True):
     """The quorums that a history has gone through: every id up to `newest` that is in no gap."""
 
-    # The name of the lighthouse's record of the job.
+    # Despite its name, this is the id of a *record*, which is what the journal keeps of the job.
+    # The id stays the same when the lighthouse restarts from its journal, even from an old copy.
+    # A lighthouse that has lost its journal begins a record with a new id. A lighthouse that takes
+    # over a branch from another record takes over that record's id too.
     lighthouse: str
     # The name of the history within that record.
     history: str
@@ -45,7 +48,7 @@ class Branch(msgspec.Struct, frozen=True, array_like=True):
     gaps: tuple[Gap, ...] = ()
 
     def has_passed(self, quorum_id: QuorumId) -> bool:
-        """Return whether this branch includes `quorum_id`, an id from the same lighthouse."""
+        """Return whether this branch includes `quorum_id`, an id from the same record."""
         if quorum_id > self.newest:
             return False
         return not any(gap.contains(quorum_id) for gap in self.gaps)

@@ -40,9 +40,13 @@ from everstep.core.types import (
 
 # The id of a job that the user has not named.
 DEFAULT_JOB_ID = "default"
-# The highest *epoch* that a Hello may name. The epoch is the part of a quorum id that grows with
-# each start of the lighthouse. A vote carries a quorum id as one signed 64-bit number, which leaves
-# 31 bits for the epoch. The lighthouse may move to a Hello's epoch plus 1, which must fit too.
+# The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number. The epoch
+# only grows. A restarted lighthouse takes a higher epoch, which it derives from its clock. The
+# lighthouse also raises its epoch when a Hello names a higher id than the lighthouse has issued.
+# It then takes the Hello's epoch plus 1 (`Strangers.judge`).
+#
+# This is the highest epoch that a Hello may name. A vote carries a quorum id as one signed 64-bit
+# number, which leaves 31 bits for the epoch. The Hello's epoch plus 1 must still fit into them.
 EPOCH_MAX = (1 << 31) - 2
 # A *contender* is a process that claims the replica_id of a connected process. At most this many
 # contenders are remembered.
@@ -69,8 +73,9 @@ class Admission:
         self._rounds = rounds
         self._proposer = proposer
         self._workers = workers
-        # This maps a contender's nonce (the id of its process) to the time of its first Hello plus
-        # two heartbeats. If the connected process is heard after that, the contender is refused.
+        # A contender is refused once the connected process proves to be alive, by sending a
+        # message. For each contender, this is the time from which a message counts as that proof.
+        # The key is the contender's *nonce*, the random id of its process.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # For each replica_id, this is the incarnation that became a joiner last.
         self._last_joiner_of: dict[str, MemberId] = {}
@@ -128,6 +133,7 @@ class Admission:
                 "replica groups: lower --min-replicas or raise NUM_REPLICA_GROUPS"
             )
             return Refused(RefusalCode.BAD_CONFIG, detail)
+        # Only a process without training state can come too late, and only after the job's end.
         if not state.ended or report.has_state:
             return None
         # The job has ended. If joiners wait already, a new run is starting, and this process
@@ -192,11 +198,14 @@ class Admission:
         """Answer a process whose replica_id is connected on another link.
 
         The other process may be alive, or it may be dead while a forked child keeps its socket
-        open. So the newcomer's link is closed, and it keeps reconnecting until the other process
-        sends a message or times out.
+        open. Until that is known, the contender's link is closed, and the contender reconnects. If
+        the other process sends a message, the contender is refused. If the other process times
+        out, `_place` admits the contender.
         """
         name = other.member.replica_id
         if hello.nonce not in self._proof_of_life_after:
+            # Only a message that arrives two heartbeats from now, or later, proves life. An earlier
+            # one may have been sent just before the other process died.
             self._proof_of_life_after[hello.nonce] = now + 2 * self._config.heartbeat_interval_s
         if other.heard_at >= self._proof_of_life_after[hello.nonce]:
             detail = (
@@ -309,10 +318,10 @@ class Admission:
         out += clear_suspicion(self._state, member, "it connected again")
         # Bring the member up to date with what has happened while its link was down.
         if state.round is not None and peer.hello.round > state.round.id:
-            # A round's id begins with the epoch, which a restarted lighthouse takes from its clock.
-            # If the previous lighthouse's clock was ahead, its round ids may be higher than ours.
-            # A member that has answered such a round would ignore our open round, so open a new
-            # one. Its id is high enough, since `Strangers.judge` has just raised the epoch.
+            # The member has answered a round with a higher id than the open round's, and would
+            # ignore the open round. This can happen if the previous lighthouse's clock was ahead,
+            # which made its epoch higher. Open a new round. The new id is high enough, since
+            # `Strangers.judge` has already raised the epoch for this Hello.
             why = f"{member} knows round {peer.hello.round}"
             out += self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         elif state.round is not None:

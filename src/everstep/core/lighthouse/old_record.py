@@ -13,6 +13,10 @@ copy has the same id as its original, but a lighthouse that has lost its record 
 A *branch* is the sequence of quorums that led to a training state (core/branches.py), and `served`
 is the branch of the current quorum. A group is *missed* if the job waits for it, because it may
 hold state.
+
+A Hello names the newest quorum that its process has heard of (`hello.report.newest`). The Hello
+brings *news* if the record lacks that quorum, and the lighthouse has not yet seen so high an id. A
+quorum from another record is always news.
 """
 
 from everstep.core.branches import Branch
@@ -48,10 +52,9 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
 
 
 def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
-    """Return whether the process names an unknown quorum that descends from the current one."""
-    # This is the id of the newest quorum that the process has heard of.
+    """Return whether the Hello brings news of a quorum that descends from the current one."""
     newest = hello.report.newest
-    if newest is None or not _names_unknown_quorum(state, hello):
+    if newest is None or not _brings_news(state, hello):
         return False
     # Build the branch that leads to `newest`: all ids up to it, except the skipped ones (`gaps`).
     # The name of the history stays empty, since `has_passed` does not need it.
@@ -75,27 +78,25 @@ def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
     return [state.persist(), Log("journal is out of date", {"why": why}), *closing]
 
 
-def _names_unknown_quorum(state: JobState, hello: Hello) -> bool:
+def _brings_news(state: JobState, hello: Hello) -> bool:
     """Return whether the newest quorum that the process has heard of is news to the lighthouse."""
     newest = hello.report.newest
     if newest is None or state.has_issued(hello.lighthouse, newest):
         return False
-    # The record lacks this quorum. A quorum from another record is always news.
     is_from_other_record = hello.lighthouse != state.lighthouse
-    # Any other quorum is news only if `newest` exceeds `highest_id_seen`, the highest quorum id
-    # that the lighthouse has read in the journal or in an earlier Hello. A process that repeats its
-    # Hello thus brings the news only once.
+    # `highest_id_seen` is the highest quorum id of this record that the lighthouse has read, in the
+    # journal or in an earlier Hello. Because of this comparison, a repeated Hello is no news.
     return is_from_other_record or newest > state.highest_id_seen
 
 
 def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
-    """Mark the peers of a process as missed, if the process names an unknown quorum.
+    """Mark the peers of a process as missed, if its Hello brings news of a quorum.
 
-    This is called only for a process without weights. `hello.peers` names members of the unknown
+    This is called only for a process without weights. `hello.peers` names members of that
     quorum, and those may still hold weights. Nobody is marked if the operator has given the job's
     weights up, or if a connected member holds the current quorum's weights (`has_holder`).
     """
-    if not _names_unknown_quorum(state, hello) or state.is_state_given_up or state.has_holder():
+    if not _brings_news(state, hello) or state.is_state_given_up or state.has_holder():
         return []
     others = (name for name in hello.peers if name != hello.report.member.replica_id)
     are_newly_missed = [state.note_missed(name, now, branch=None) for name in others]

@@ -3,9 +3,11 @@
 Heartbeats say what a member's training thread is doing, and for how long. A member that is not
 waiting for the others is a *laggard*. Its *limit* is how long it may keep them waiting. The usual
 limit is learned: ten times the longest time that any member has lately computed between two
-collectives (core/hangs/learning.py). The clock starts when the last of the waiting members begins
-to wait. When the limit has passed, the laggard is asked for a fresh heartbeat (`ask`), and that
-heartbeat decides (`verdict`).
+collectives (core/hangs/learning.py).
+
+Two times must both reach the limit: how long the laggard has stood still, and how long every
+waiting member has waited. When both seem to have reached it, the laggard is asked for a fresh
+heartbeat (`ask`), and that heartbeat decides (`verdict`).
 
 Nobody is judged stuck while the laggards are a majority, or while one of them fetches the training
 state or is in a *section* (a named part of the script).
@@ -79,10 +81,10 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: OrderedSet[MemberId] = OrderedSet()
-        # A restarted group that counts its own steps, as in `for step in range(n)`, begins again at
-        # 0. Its loop may therefore run past the job's end (ending.py), and its heartbeats say
-        # `may_overrun`. This set is `_waiting` without such groups.
-        self._waiting_before_end: OrderedSet[MemberId] = OrderedSet()
+        # The waiting members whose wait shows that the training is not over yet. `limit_of` needs
+        # to know whether there are any. The set omits each member whose heartbeat has the flag
+        # `may_overrun`, which says that the member's loop may run past the job's end.
+        self._waiting_no_overrun: OrderedSet[MemberId] = OrderedSet()
         # The most recent moment at which any member began to wait.
         self._last_wait_began_at = 0.0
         # How long each member's most recent fetch of the training state took.
@@ -94,12 +96,12 @@ class ProgressJudge:
         if beat.recovery is not None:
             self._recovery_s[member] = beat.recovery.seconds
         since = now - beat.activity_s
-        self._waiting_before_end.discard(member)
+        self._waiting_no_overrun.discard(member)
         if beat.activity is Activity.WAITING:
             self._laggards.pop(member, None)
             self._waiting.add(member)
             if not beat.may_overrun:
-                self._waiting_before_end.add(member)
+                self._waiting_no_overrun.add(member)
             self._last_wait_began_at = max(self._last_wait_began_at, since)
         else:
             self._waiting.discard(member)
@@ -121,7 +123,7 @@ class ProgressJudge:
     def forget(self, member: MemberId) -> None:
         self._laggards.pop(member, None)
         self._waiting.discard(member)
-        self._waiting_before_end.discard(member)
+        self._waiting_no_overrun.discard(member)
         self._recovery_s.pop(member, None)
         self._learned.forget(member)
 
@@ -135,7 +137,7 @@ class ProgressJudge:
             return quorum is not None and quorum.is_member(member)
 
         self._learned.keep_only(is_member)
-        for table in (self._laggards, self._waiting, self._waiting_before_end, self._recovery_s):
+        for table in (self._laggards, self._waiting, self._waiting_no_overrun, self._recovery_s):
             for member in list(table):
                 if not is_member(member):
                     del table[member]
@@ -168,7 +170,8 @@ class ProgressJudge:
     def verdict(self, member: MemberId, now: float) -> Stuck | None:
         """Judge a member after its heartbeat.
 
-        It is stuck if it is past its limit, and every other member waits or is past its own limit.
+        The member is stuck if all waiting members have waited for as long as its limit, and every
+        laggard has stood still for that laggard's own limit.
         """
         laggard = self._laggards.get(member)
         if laggard is None or not laggard.is_probed or not self._are_laggards_few():
@@ -177,7 +180,7 @@ class ProgressJudge:
         have_others_waited_enough = now >= self._last_wait_began_at + limit
         if not have_others_waited_enough:
             return None
-        # Every laggard, this one too, must also have stood still for its own limit.
+        # The laggards include `member` itself.
         if not all(map(self._is_past_limit, self._laggards.values())):
             return None
         stood_s = laggard.beat.activity_s
@@ -220,14 +223,14 @@ class ProgressJudge:
 
         - It has made few steps, and may still be importing, compiling or loading its first batches.
         - It evaluates. Each forward pass in eval mode counts as progress, and restarts the clock.
-        - It may have finished the training, and be saving the final model. That is possible if all
-          waiting members are restarted groups whose loop may run past the job's end. They would
-          then be waiting in a step that this member never makes.
+        - It may have finished the training, and be saving the final model. Others can be waiting
+          even then: a restarted group begins `for step in range(n)` at 0 again, and runs past the
+          job's end (ending.py). This case applies if all waiting members report `may_overrun`.
         """
         usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
         is_warming_up = beat.steps < STEPS_ENOUGH
         is_evaluating = beat.activity is Activity.EVALUATING
-        all_waiting_may_overrun = bool(self._waiting) and not self._waiting_before_end
+        all_waiting_may_overrun = bool(self._waiting) and not self._waiting_no_overrun
         if is_warming_up or is_evaluating or all_waiting_may_overrun:
             return max(self._initial_s, usual)
         return usual
