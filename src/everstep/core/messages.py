@@ -1,5 +1,7 @@
 """Every message between members and the lighthouse, and the effects that state machines return.
 
+The file also has JournalRecord, which the lighthouse stores so that it survives a restart.
+
 A *link* is a connection to the lighthouse. An *effect* is an instruction that a state machine
 returns to its *shell*, the code that does I/O. A *round* is a failure round, of three messages:
 
@@ -195,7 +197,7 @@ class Adopted(msgspec.Struct, frozen=True, tag="adopted"):
     """A vote has made this proposal the member's quorum."""
 
     quorum_id: QuorumId
-    # Only a lighthouse that has lost the proposal needs to be told this.
+    # The proposal adds joiners. The lighthouse needs this flag only if it has lost the proposal.
     has_joiners: bool = False
 
 
@@ -205,10 +207,11 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     quorum_id: QuorumId
     peer: MemberId | None = None
     detail: str = ""
-    # The peer's host did not answer at all. A connection that the peer closed does not count.
+    # The peer's host did not answer at all. This is False if the peer has closed the connection.
     is_unreachable: bool = False
-    # If True, no collective has failed. The sender is a joiner that was let into the quorum, but
-    # has not taken over the state. It asks for a round that leaves it out (member/partial.py).
+    # True marks a second use of this message, in which no collective has failed. The sender is a
+    # joiner that was let into the quorum, but has not taken over the state. The joiner asks for a
+    # round that leaves it out (member/partial.py).
     steps_aside: bool = False
 
 
@@ -265,7 +268,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     may_overrun: bool = False
     # If the member's newest save has failed: how many seconds ago it began, and the reason.
     failed_save: tuple[Seconds, str] | None = None
-    # The job's speed at full size: it counts only the steps with the most groups seen so far.
+    # The job's speed at full size. Only steps with the highest number of groups so far count.
     full_pace: FullPace = FullPace()
 
 
@@ -307,10 +310,10 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
 
 
 class Waiting(msgspec.Struct, frozen=True, tag="waiting"):
-    """There is nothing to do yet; `reason` is for the log."""
+    """A text for the member's log: either why the member has to wait, or a warning."""
 
     reason: str
-    # If True, the member is not told to wait: `reason` is a warning that a person has to act on.
+    # If True, `reason` is a warning that a person has to act on, and says nothing about waiting.
     is_warning: bool = False
 
 
@@ -353,8 +356,9 @@ class Grant(msgspec.Struct, frozen=True, tag="grant"):
     # The highest attempt among the survivors that are at `step`.
     attempt: int
     action: Action
-    # The survivors that vote on no further step. Each has rejoined after a failure, and all members
-    # that started before it have finished the job (core/lighthouse/ending.py).
+    # These survivors must leave the job instead of voting on another step. A group that restarts
+    # after a failure may count its steps from 0 again, and would train past the job's end. So the
+    # group is *relieved* once all older members have finished (core/lighthouse/ending.py).
     relieved: tuple[MemberId, ...] = ()
 
 
@@ -470,9 +474,11 @@ class JournalRecord(msgspec.Struct, frozen=True):
     leaving: tuple[MemberId, ...] = ()
     # The operator has discarded the members' state, and the new history has not begun yet.
     gives_up: bool = False
-    # The groups that may hold state from a quorum other than `current` (`JobState.missed`). None
-    # means that there is no such group. An empty tuple means that there may be one, but its name is
-    # unknown.
+    # The groups that may hold training state outside of `current`. The lighthouse's code calls them
+    # *missed* groups, and only the stored field is named `forgotten`. There are three cases:
+    # - None: there is no such group.
+    # - A tuple of names: these are the groups.
+    # - An empty tuple: there may be such groups, but the lighthouse does not know their names.
     forgotten: tuple[str, ...] | None = None
     # The highest quorum id ever issued. If a member knows a higher one, this record is outdated.
     newest: QuorumId = QuorumId(0, 0)

@@ -96,9 +96,9 @@ class Copies:
         If they differ only by rounding, or the Manager has `on_difference="level"`, all ranks take
         the weights of rank 0. Any other difference raises ReplicasDiffer on all ranks.
 
-        Call this after the step has committed and before the optimizer steps. The vote must come
-        first, since its comparison can repair a group's wrong weights from the other groups. If
-        this method ran before the vote, it would raise an error for those weights instead.
+        Call this after the step has committed and before the optimizer steps. The step's vote
+        compares the weights between the replica groups, and can repair wrong weights from another
+        group. Called before the vote, this method would raise an error for such weights instead.
         """
         if self._are_equal("the copies' weights", self._comparison.digest(step)):
             return
@@ -107,8 +107,11 @@ class Copies:
             finding = self._comparison.investigate(group.on_cpu, step, names)
         if finding.verdict is Verdict.EQUAL:
             return
+        # `differing` has the ranks that differ from the majority, if there is a majority.
         odd_ranks = ", ".join(names[rank] for rank in finding.differing)
         what = f"{finding.what} ({odd_ranks})" if odd_ranks else finding.what
+        # `levels_without_majority` is True if the Manager has `on_difference="level"`. Among copies
+        # that setting allows overwriting, whether or not there is a majority.
         may_overwrite = (
             finding.verdict is Verdict.ROUNDING or self._comparison.levels_without_majority
         )
@@ -121,14 +124,16 @@ class Copies:
 
     def state_replaced(self) -> None:
         """Forget what was compared: the weights have come from a checkpoint or another group."""
-        # `levelled_at` is the step at which a difference by rounding was last evened out, if ever.
+        # Loading a state makes the Comparison forget its earlier comparisons. `levelled_at` is the
+        # most recent step at which a difference by rounding was evened out, and None means never.
         self._comparison.load_state_dict({"levelled_at": None})
 
     def _are_equal(self, what: str, digest: int) -> bool:
         """Return whether all ranks have the same `digest`, a checksum of weights."""
         with self.siblings.collectives() as group:
             digest_and_negation = extremes(digest)
-            # `least` is an allreduce with MIN. With `is_patient` it has no timeout.
+            # `least` is an allreduce with MIN, and with `is_patient` it has no timeout. The MIN of
+            # the negations gives the highest digest, so one allreduce finds both extremes.
             lowest, negated_highest = group.on_cpu.least(what, digest_and_negation, is_patient=True)
             return are_equal(lowest, negated_highest)
 

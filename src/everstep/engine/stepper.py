@@ -104,8 +104,10 @@ class Stepper:
         self.along = RunningAlong(presence, recovery)
         self._voter = Voter(presence, self.along, comparison, recovery.lender, ends_iteration)
         self._unequal_digests = UnequalDigests(presence, self.along, comparison)
-        # Whether this process can run along, and let others do so. The Engine sets this before the
-        # first step. `along.is_partial` says whether it does run along right now.
+        # A joiner *runs along* if it follows the steps while it still copies the state. It is then
+        # a *partial* member, and `along.is_partial` is True. This flag says only whether this
+        # process supports running along, as a joiner and beside one. The Engine sets the flag
+        # before the first step.
         self.runs_along = False
 
         # These belong to the current attempt. `_begun` is None between two attempts.
@@ -173,16 +175,17 @@ class Stepper:
             return False
         replica = self._replica
         if self._presence.group_size > 1 and not replica.lighthouse:
-            # Saving a checkpoint may need all ranks, since `state_dict()` may be a collective.
-            # Without a lighthouse, the ranks may hear of a request to leave at different times. One
-            # rank could then raise GroupDrained below, while another waits for it in the save.
-            # To prevent that, such a group saves here, ahead of the usual save further down.
+            # A group of several ranks without a lighthouse saves early, to avoid a hang. Its ranks
+            # may hear of a request to leave at different times. A rank that has heard raises
+            # GroupDrained below. A rank that has not heard goes on to the usual save, and may wait
+            # there for the first rank, since `state_dict()` may be a collective.
             self._save_if_due()
         with self._presence.changed:
             # Begin no attempt in these two cases:
-            # - This process trains alone, without a lighthouse, and was asked to leave.
-            # - The group has left the job. Exception: a follower still begins an attempt that its
-            #   leader has begun.
+            # - `is_leave_requested`: this process was asked to leave. Only a group of one rank
+            #   without a lighthouse sets this flag.
+            # - `has_left`: the group has left the job. Exception: a follower still begins an
+            #   attempt that its leader has begun.
             if self._presence.is_leave_requested or (
                 replica.has_left and not replica.has_leader_begun
             ):
@@ -275,8 +278,10 @@ class Stepper:
         at this point, all members skip the optional reduction.
         """
         self.begin()
+        # `close` ends the current unit, since an optional reduction is a unit of its own.
         self._journal.close(is_awaited=False)
         self._journal.append_optional(reduction)
+        # `is_given` is True once the script has been given every result.
         self._drive(lambda _: self._journal.is_given)
 
     def end_unit(self, *, is_awaited: bool) -> None:
@@ -365,8 +370,9 @@ class Stepper:
         """Return what to do next, or None if the script may go on. Call this under the lock."""
         move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
         self._timekeeper.book(move)
-        # _HandOver and Apply come before the checks below, which may end the loop. All ranks of the
-        # group must make these two moves, even if the attempt is decided or the group has left.
+        # All ranks of the group must make two of the moves even if the attempt is decided or the
+        # group has left: _HandOver, and Apply, which loads a fetched state. These two therefore
+        # come before the checks that may end the loop.
         units_due = self._units_to_hand_over()
         if units_due > self._journal.given:
             return _HandOver(units_due)
@@ -560,7 +566,7 @@ class Stepper:
         self._timekeeper.step_ended()
         return StepResult(
             committed=outcome.committed,
-            # `outcome.step` is -1 if this group has lost its state.
+            # `outcome.step` is -1 if this group has lost its state. Use the attempt's step then.
             step=max(outcome.step, attempt_id.step),
             participants=len(contributions),
             why=outcome.why,

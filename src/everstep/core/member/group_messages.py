@@ -94,15 +94,17 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     # results of the counted units, whatever fails afterwards.
     units: int
     evictions: int
-    # The group has passed the quorum's first collective, and holds the state or runs along.
+    # The group has passed the quorum's first collective. It also holds the training state, or
+    # follows the steps while it copies that state.
     is_settled: bool
     # The lighthouse has announced a failure (Notice), and has not granted the next quorum yet.
     is_frozen: bool
     # A collective has failed, and the lighthouse has not decided yet.
     is_in_doubt: bool
-    # The group has left, or the leader's script is at its end.
+    # The followers must end their scripts, because the group has left the job or the leader's
+    # script has ended.
     has_left: bool
-    # The group has left a job that goes on without it, or that others have finished.
+    # This adds a detail once the group has left: other groups train on, or have finished the job.
     others_stay: bool
     # The vote has shown that weights differ, and every rank must find out whose.
     is_comparing: bool
@@ -111,20 +113,23 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     waiting_for: str
     # The interval of the group's heartbeats, as the lighthouse has set it.
     beat_interval_s: float
-    # The progress of each member that still copies the state (partial.py), by its quorum rank.
+    # A *partial* member is a group that follows the steps while it still copies the training state
+    # (partial.py). This dict has the progress of each such group, by its position in the quorum.
     partial: dict[int, Standing] = {}
-    # Copying in pieces has failed, so the other groups must pause while this one fetches the state.
+    # This group has failed to copy the state piece by piece while the other groups train. They must
+    # now pause while this group fetches the whole state.
     needs_all_at_once: bool = False
-    # The lighthouse's last answer to the question whose state this group may copy.
+    # The member whose state this group may copy, from the lighthouse's most recent answer.
     donor: Donor = Donor()
     # How many such answers have come. The count reveals a new answer that equals the old one.
     donors_named: int = 0
-    # The group is asked to leave or has left (Replica.is_departing).
+    # True from the moment the group is asked to leave, and also once it has left. A group that is
+    # only asked still trains: its followers go on until `has_left` is True.
     is_departing: bool = False
     # The script has ended on some rank of the group.
     has_some_script_ended: bool = False
-    # This group still copies the state. `partial` does not always show that: it is empty in a new
-    # quorum that has too few whole members for anybody to run along.
+    # This group itself is a partial member. The dict `partial` cannot replace this flag: the dict
+    # is reset for each new quorum, and may then be empty while this group still copies the state.
     is_partial: bool = False
 
 
@@ -136,7 +141,7 @@ class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
 
     # Its serial number among all attempts of this start of the group, counted from 1.
     number: int
-    # This is the attempt, not a batch of data. The name stays, since fields of messages are never
+    # The id of the attempt. The name `batch` is misleading, but fields of messages are never
     # renamed.
     batch: AttemptId
 

@@ -6,8 +6,15 @@ A "round" is a rendezvous round. When one is complete, each node is told its own
 of nodes and the store's address. No message has a list of all nodes. A "link" is one connection
 between a node and the lighthouse.
 
-The "world" is the one rendezvous of a job without replica groups. A "seat" is the number of a
-node's own replica group, under `--replica-groups auto` (seats.py).
+The nodes of a job are organised in one of three ways:
+
+- Without replica groups, all nodes meet in one rendezvous, the "world".
+- With a fixed set of replica groups, the nodes of each group meet in a rendezvous of their own.
+- Under `--replica-groups auto`, each node is a replica group by itself. The lighthouse gives each
+  node a "seat", which is the number of its group (seats.py).
+
+A job that began as a world switches to seats if its script asks for replica groups. That switch is
+called "regrouping".
 """
 
 import enum
@@ -28,8 +35,9 @@ class NodeRefusal(str, enum.Enum):
     NODE_ID_TAKEN = "node-id-taken"
     # The node's machine is left out until an operator admits it.
     EXCLUDED = "excluded"
-    # The node's own group has no round for it, but another group lacks a node. That group's name is
-    # in `NodeRefused.needed_in`, and also in `detail` for agents of release 0.2.0.
+    # The node is sent to another group that lacks a node, since its own group is full or has too
+    # few nodes for a round. `NodeRefused.needed_in` names the other group. `NodeRefused.detail`
+    # repeats the name, for agents of release 0.2.0.
     NEEDED_ELSEWHERE = "needed-elsewhere"
     # The node's settings contradict each other, or those of the nodes that are here.
     BAD_CONFIG = "bad-config"
@@ -40,7 +48,7 @@ class NodeHealth(str, enum.Enum):
 
     # All of its workers run.
     HEALTHY = "healthy"
-    # One of its workers has failed, and `min_healthy` lets the others run on without a restart.
+    # One of its workers has failed, and `NodeSpec.min_healthy` lets the round go on for now.
     UNHEALTHY = "unhealthy"
     # All of its workers have ended cleanly.
     FINISHED = "finished"
@@ -75,7 +83,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     domain: str = ""
     # The number of nodes in a complete domain. 0 means the size of the largest domain.
     domain_size: int = 0
-    # A round lasts while this many of its nodes are healthy. With 0, it lasts while all are alive.
+    # A round goes on while at least this many of its nodes are healthy. The value 0 is special: the
+    # round then ends as soon as it loses any node.
     min_healthy: int = 0
     # The agent's maximum number of restarts after failures. It is used only for the status.
     max_restarts: int = 0
@@ -90,9 +99,10 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     any_group: bool = False
     # This many failures within an hour exclude the node's machine. 0 sets no limit.
     failures_max: int = 0
-    # With `any_group`, a node whose group is full may also go to an empty group whose number is
-    # below this limit. That helps when two Slurm jobs start nodes for one training: each numbers
-    # its nodes from 0, so two nodes pick group 0, and none picks group 1.
+    # Suppose that two Slurm jobs start one node each for the same training. Each Slurm job numbers
+    # its nodes from 0, so both nodes pick group 0, and group 1 stays empty. For such cases, a node
+    # with `any_group` may move from a full group to an empty one. The number of the empty group
+    # must be below this limit.
     groups_to_choose_from: int = 0
     # How `everstep run` has started the group. Custom agents leave this None.
     launched: Launched | None = None
@@ -131,7 +141,7 @@ class Seat(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SeatWish(msgspec.Struct, frozen=True, array_like=True):
-    """A node wants to be a replica group of its own, and takes part in no round of the world."""
+    """A node asks for a seat, to be a replica group by itself. It joins no round of the world."""
 
     # The node gets this number, such as its --node-rank, unless another node has it.
     preferred: int | None = None
@@ -149,9 +159,9 @@ class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
     node: NodeSpec
     # The lighthouse's id, from the last NodeWelcome.
     lighthouse: str = ""
-    # This is the last completed round that the node was in.
+    # The most recent completed round that the node was in.
     last: RoundInfo | None = None
-    # The node has not heard that the round `last` is over.
+    # As far as the node knows, the round in `last` still runs, with this node in it.
     is_member: bool = False
     # The node asks for the next round.
     is_joining: bool = False
@@ -166,7 +176,8 @@ class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
 class JoinRound(msgspec.Struct, frozen=True, tag="join_round"):
     """The node wants to join the next round."""
 
-    # This is the last completed round that the node was in. If it still runs, this request ends it.
+    # The most recent completed round that the node was in. If that round still runs, this request
+    # ends the round.
     known: RendezvousRound | None = None
     # The group's workers were restarted this often after failures, as far as this node knows.
     restarts: int = 0
@@ -196,7 +207,7 @@ class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
     """The node closes the rendezvous for all nodes, for good."""
 
     reason: str = ""
-    # The nodes go on, each as a replica group of its own.
+    # The world closes for regrouping: each node goes on as a replica group by itself.
     regroups: bool = False
     # All agents are to stop their workers and end with this code. With None the workers run on.
     exit_code: int | None = None
@@ -246,7 +257,7 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     host: str = ""
     # The agent will start the workers again soon.
     is_restarted: bool = False
-    # This many restarts count against `restarts_max`.
+    # The agent has used up `restarts` of the `restarts_max` restarts that it is allowed.
     restarts: int = 0
     restarts_max: int = 0
     # This file on `host` has what the worker wrote to stderr.
@@ -344,7 +355,7 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     reason: str
     # This node was a spare: it waited while the round already had `max_nodes`.
     was_spare: bool = False
-    # The nodes go on, each as a replica group of its own.
+    # The world has closed for regrouping: each node goes on as a replica group by itself.
     is_regrouped: bool = False
     # This is the code that CloseRendezvous gave.
     exit_code: int | None = None
@@ -378,7 +389,7 @@ class NodesExcluded(msgspec.Struct, frozen=True, tag="nodes_excluded"):
 
 
 class VouchFor(msgspec.Struct, frozen=True, tag="vouch_for"):
-    """The member that runs this worker is silent: does the worker's process live?"""
+    """The lighthouse asks whether this worker's process lives, since its group is silent."""
 
     worker: str
 
