@@ -84,6 +84,8 @@ class GroupWorkers:
 
     def start(self) -> None:
         started = []
+        # In this file, `local_rank` is a worker's index among its group's workers on this node. The
+        # worker's environment variable LOCAL_RANK may differ from it (see `_start_one`).
         for local_rank in range(self._agent.settings.node.local_world_size):
             worker = self._start_one(local_rank)
             if worker is not None:
@@ -133,8 +135,9 @@ class GroupWorkers:
         worker = self._workers.get(name)
         if worker is not None:
             log.debug("worker fenced worker=%s: the others went on without it", name)
-            # The lighthouse has told the worker too, which may now raise an exception. Wait a
-            # moment, so that `_kill_fenced` finds its error file and lets it clean up.
+            # The lighthouse has told the worker too, so the worker may be about to raise an
+            # exception. Give it a moment to write its error file. If `_kill_fenced` finds that
+            # file, it lets the worker clean up.
             _call_later(FENCE_GRACE_S, self._kill_fenced, worker)
 
     def _kill_fenced(self, worker: StartedWorker) -> None:
@@ -189,7 +192,8 @@ class GroupWorkers:
             "EVERSTEP_AGENT_FOLDER": str(self._agent.scratch),
         }
         # A script that fails before its first step tends to print the same traceback on every rank
-        # at every restart. Have it shown only once, unless stderr goes to a log file.
+        # at every restart. Have the traceback shown only once, unless the worker's stderr goes to a
+        # log file (`files.log`).
         if settings.has_automatic_restarts and not files.log:
             environment["EVERSTEP_SHOW_ONCE"] = "1"
         # The worker writes to `steps_file` how far it has trained. If the file cannot be made, the
@@ -201,8 +205,9 @@ class GroupWorkers:
         if settings.run_as is RunAs.COMMAND and not settings.options.no_step_watch:
             # With this plugin, any Python that the command starts counts its optimizer steps.
             environment = with_plugin(environment, self._agent.scratch)
-        # This is the worker's LOCAL_RANK. It differs from `local_rank`, the index within the group,
-        # if `--replica-groups auto` has made each worker a group of its own.
+        # `index_on_node` is the worker's LOCAL_RANK, and usually equals `local_rank`. The exception
+        # is `--replica-groups auto`, which may make each of 4 workers a group of its own. Then
+        # `local_rank` is 0 for all four, and `index_on_node` runs from 0 to 3.
         index_on_node = local_rank_on_node(settings, group, local_rank)
         launch = Launch(
             run_as=settings.run_as,
@@ -258,8 +263,8 @@ class GroupWorkers:
         cpus_by_gpu = self._agent.cpus_by_gpu
         gpu = index_on_node
         if settings.devices:
-            # Each group has its own share of the node's GPUs. With 4 GPUs to a group, LOCAL_RANK 1
-            # of the second group uses the node's GPU 5.
+            # The node's GPUs are split among its groups, and `devices` lists each group's share.
+            # With 4 GPUs to a group, LOCAL_RANK 1 of the second group uses the node's GPU 5.
             gpu += settings.replica_groups.index(self._start.group) * len(settings.devices[0])
         return cpus_by_gpu[gpu] if gpu < len(cpus_by_gpu) else frozenset()
 

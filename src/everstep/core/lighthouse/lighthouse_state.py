@@ -129,12 +129,12 @@ class JobState:
         )
         self._loaded_record = record
         self.began_at = 0.0  # when the lighthouse began to serve this job, after its latest start
-        self.missed: dict[str, Missed] = {}
-        # `record.forgotten` is the journal's copy of the names in `missed`. None means that no
-        # group is missed. An empty tuple means that some group may be, but its name is unknown.
-        misses_unnamed_groups = record.forgotten == ()
-        # Whether a group of unknown name may hold state. Such a group prevents a new history.
-        self.are_holders_unknown = is_journal_damaged or misses_unnamed_groups
+        self.missed: dict[str, Missed] = {}  # `begin` fills this from the record
+        # After a damaged journal, any group may hold state, and the lighthouse knows no names to
+        # put into `missed`. `are_holders_unknown` then prevents a new history. The record keeps
+        # this flag for the next start, as an empty tuple in its field `forgotten`.
+        were_holders_unknown = record.forgotten == ()
+        self.are_holders_unknown = is_journal_damaged or were_holders_unknown
         self.strangers: dict[str, Stranger] = {}
         self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
         # A training state is *obsolete* if the job has finished with it, or has given it up.
@@ -217,6 +217,7 @@ class JobState:
         self.returns_due_at = now + self.config.return_timeout_s
         for member in self.known_members:
             self.expect_back(member, self.returns_due_at)
+        # `forgotten` is the record's name for the missed groups.
         for name in self._loaded_record.forgotten or ():
             self.note_missed(name, now, branch=None)
         self.has_lost_quorums = self.current is None and (
@@ -389,13 +390,15 @@ class JobState:
         highest_used_epoch = max(self.epoch, self.config.ids_above, quorum.id.epoch)
         self.begin_epoch(highest_used_epoch + 1)
 
-        # A process of another branch may still connect, and name a quorum that the record lacks.
-        # The lighthouse could then drop the adopted quorum as outdated, if the named id is above
-        # `highest_id_seen` (old_record.py). To prevent that, count all earlier epochs' ids as seen.
+        # A Hello that names a quorum id above `highest_id_seen` can make the lighthouse drop its
+        # current quorum as outdated (old_record.py). The adopted quorum needs protection from that
+        # rule. Suppose that quorum (3, 7) is adopted, and the new epoch is 4. Later a process of
+        # another branch connects, and names quorum (3, 9). Raising `highest_id_seen` to (4, 0) puts
+        # it above (3, 9), and above every other id of an earlier epoch.
         start_of_epoch = QuorumId(self.epoch, seq=0)  # no quorum gets this id: `seq` counts from 1
         self.highest_id_seen = start_of_epoch
         # A restarted lighthouse sets `highest_id_seen` from the journal's copy of `newest`. Raise
-        # `newest` too, so that those ids still count as seen after a restart.
+        # `newest` too, so that the protection survives a restart.
         self.newest = start_of_epoch
 
         self.ended = False
@@ -405,8 +408,8 @@ class JobState:
         self.stuck.clear()
         hellos = [stranger.hello for stranger in self.strangers.values()]
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
-        # Stop waiting for the missed groups, except those whose state is known to be on another
-        # branch.
+        # Stop waiting for the missed groups. The exception is a group whose training state is known
+        # to be on another branch than the adopted one.
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
             missed_branch = stranger.branch if stranger is not None else missed.branch
@@ -427,8 +430,9 @@ class JobState:
     def raise_incarnations(self, taken: int) -> None:
         """Make new incarnations exceed `taken`, which some process already has.
 
-        A lost record may have assigned still higher ones. So new incarnations also exceed a bound
-        that is computed from the clock. `_skip_ids_that_may_be_used` explains that bound.
+        An earlier lighthouse, whose record is lost, may have assigned incarnations above `taken`.
+        So new incarnations also exceed a bound that is computed from the clock.
+        `_skip_ids_that_may_be_used` explains that bound.
         """
         floor = max(taken, self.config.ids_above * INCARNATIONS_RESERVED)
         self._last_incarnation = max(self._last_incarnation, floor)
@@ -466,6 +470,8 @@ class JobState:
             ended=self.ended,
             leaving=tuple(self.leaving),
             gives_up=self.is_state_given_up,
+            # `forgotten` has the names of the missed groups. If no group is missed, it is an empty
+            # tuple when `are_holders_unknown` is set, and None otherwise.
             forgotten=tuple(self.missed) if self.missed or self.are_holders_unknown else None,
             newest=self.newest,
             workers=tuple(named_workers),

@@ -23,8 +23,8 @@ from everstep.core.types import MemberId, Quorum
 SAMPLE_S = 1.0
 # The current pace is the average over this long.
 RECENT_S = 15.0
-# The graph of the pace has at most this many points. When full, every other point is dropped,
-# and the next ones are twice as far apart.
+# The job's status includes a *graph* of the pace over time, with at most this many points. When the
+# graph is full, every other point is dropped, and the next ones are twice as far apart.
 POINTS_MAX = 240
 # The usual pace, a median over the graph, needs at least this many points.
 POINTS_MIN = 3
@@ -119,8 +119,9 @@ class Pace:
             self._first_step = beat.step
         is_still_at_start = self._step == self._first_step
         if is_still_at_start and 0 <= beat.step < self._first_step:
-            # The checkpoint of `_first_step` has proved damaged, and the history begins with an
-            # older checkpoint. So this heartbeat counts as the first one.
+            # The job was to resume from the checkpoint of `_first_step`. That checkpoint has proved
+            # damaged, and the job resumes from an older one. So start measuring again, with this
+            # heartbeat as the first one.
             self._step = _NO_STEP
             self._first_step = beat.step
             self._recent.clear()
@@ -213,14 +214,23 @@ class Pace:
         return 1 / statistics.mean(latest)
 
     def _usual_rate(self, graph: list[tuple[_Point, float]]) -> float | None:
-        """Return the job's usual steps a second, or None if too little is known."""
+        """Return the job's usual steps a second, or None if too little is known.
+
+        `graph` pairs each point with the steps a second since the previous point. The answer comes
+        from the first of these sources that applies:
+
+        1. The pace that the members report, if this lighthouse has hardly seen the job step with
+           all its groups. It may have started only after a group had failed.
+        2. The median duration of a step, if steps take longer than SLOW_STEP_S.
+        3. The median pace in the graph.
+        """
         most_groups_ever = self._full_pace.groups
         points_with_all_groups = [
             point for point, rate in graph if rate > 0 and point.groups >= most_groups_ever
         ]
+        has_hardly_seen_all_groups = len(points_with_all_groups) < POINTS_MIN
         reported_by_members = self._full_pace.steps_per_s
-        if len(points_with_all_groups) < POINTS_MIN and reported_by_members:
-            # This lighthouse has hardly seen the job with all its groups, but the members have.
+        if has_hardly_seen_all_groups and reported_by_members:
             return reported_by_members
         if self._has_slow_steps:
             return 1 / statistics.median(self._durations)
@@ -291,6 +301,7 @@ class Stragglers:
     def heard(
         self, member: MemberId, beat: Heartbeat, quorum: Quorum | None, now: float
     ) -> list[Effect]:
+        """Note a member's heartbeat, and return an event if the member has just become slow."""
         # A new quorum resets all windows, so that the cost of the change makes no group look slow.
         if quorum is not self._quorum:
             self._windows = {}
@@ -343,8 +354,9 @@ class Stragglers:
             of_peers = [peer.get(section, 0.0) for peer in peers] or [0.0]
             excess_ms[section] = ms - statistics.median(of_peers)
         where = max(excess_ms, key=excess_ms.__getitem__)
-        # MODEL is the section of the forward and backward pass. `slowest_rank` is the rank that
-        # spends the most time outside of it, so it explains only the other sections.
+        # MODEL is the section of the forward and backward pass. `slowest_rank` is the group's rank
+        # that spends the most time outside of MODEL, for example on loading data. So name that rank
+        # only if the excess is outside of MODEL too.
         if window.slowest_rank is not None and where != MODEL:
             where += f" on its rank {window.slowest_rank}"
         return (

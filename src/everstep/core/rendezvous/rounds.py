@@ -43,10 +43,10 @@ class Rounds:
         self._config = config
         self._roster = roster
         self._round = round_
-        # `barrier.arrived` has the nodes that wait for a round. A node that is chosen for a round
-        # stays in `arrived` until that round is COMPLETE.
+        # The barrier decides when enough nodes are here for a round. `barrier.arrived` has the
+        # nodes that wait for a round. A chosen node stays in `arrived` until its round is COMPLETE.
         self.barrier = Barrier()
-        # The rendezvous is closed, so there is no next round.
+        # Whether the rendezvous is closed, which means that there is no next round.
         self.is_closed = False
         # A copy of the nodes' setting `min_nodes`, which `recount_lacking` updates. The copy stays
         # when all nodes are lost, so that the group still asks for replacements.
@@ -80,6 +80,7 @@ class Rounds:
                 if rank is not None:
                     self._keep_rank(node_id, rank)
                 return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)
+        # `ranks` maps each node of the current round to its rank.
         if node_id not in self._round.ranks:
             self.barrier.arrive(node_id)
             return []
@@ -95,11 +96,12 @@ class Rounds:
     def _keep_rank(self, node_id: str, rank: int) -> None:
         """Let a node carry its rank into the next round, even after a restart of the lighthouse.
 
-        After a restart, the current round is restored, and its `ranks` lists only the nodes that
-        have rejoined it. Then another of its nodes connects, and asks for the next round instead of
-        rejoining. `dissolve` passes on only the ranks in `ranks`, so that node is added here.
+        The round's `ranks` maps each node to its rank, and `dissolve` passes that map on to the
+        next round. After a restart, the map starts empty, and gains each node that rejoins the
+        round. Suppose that a node reconnects, and asks for the next round instead of rejoining.
+        That node is missing from the map, and would lose its rank. So it is added here.
         """
-        # `restored_ranks` has the ranks of the nodes that have rejoined.
+        # The exception is a rank that some node has already taken by rejoining the round.
         is_taken = rank in self._round.restored_ranks
         if not is_taken:
             self._round.ranks.setdefault(node_id, rank)
@@ -216,6 +218,7 @@ class Rounds:
         if not is_idle:
             return None
         node = self._roster.nodes[next(reversed(self.barrier.arrived))]
+        # `any_group` is the node's permission to send it to another group.
         return node if node.spec.any_group and node.link is not None else None
 
     # ---- ending a round
@@ -229,7 +232,8 @@ class Rounds:
         reason = f"node {node_id} is gone: {why}"
         if self._round.stage is not Stage.COMPLETE:
             # The round was HOSTING, and must be formed again. Forming normally includes a wait for
-            # latecomers, the *last call*. The other nodes have waited once already, so skip it.
+            # latecomers, the *last call*. The other nodes have waited once already, so the new last
+            # call ends at once.
             self._end()
             self.barrier.last_call_ends_at = now
             return [Log("round not completed", {"group": self._config.group, "why": reason})]
