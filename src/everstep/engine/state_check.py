@@ -51,46 +51,51 @@ def differing_parts(
     was_exact: bool,
     new_parts: Container[str],
 ) -> list[str]:
-    """Return the parts that differ in a tensor, or in a plain value.
+    """Return the names of the parts that the joiner must load after a check.
 
-    `donors_state` is the result of the check's fetch: the donor's plain values, with tensors in the
-    joiner's own memory. The caller loads the returned parts from it.
+    `own_state` is what the joiner's parts returned from `state_dict()` before the check. The check
+    has overwritten its tensors wherever they differed from the donor's. But those tensors may be
+    mere copies, so the script's objects must still load the result.
 
-    `was_exact` says that the state equalled the donor's in every part when it was last compared.
-    `new_parts` are those that the script has registered since it entered the quorum.
+    `donors_state` is that result. It has the overwritten tensors, and the donor's plain values.
+
+    `was_exact` is True if the joiner's state equalled the donor's right after the previous check
+    or, if this is the first check, right after the joiner entered the quorum.
+
+    `new_parts` are the parts that the script has registered since the joiner entered.
     """
-    has_replaced_weights = bool(pieces.replaced_weights)
-    # Except in new parts, plain values are compared only while the joiner is behind the donor. Once
-    # it keeps up, a value is assumed to differ on purpose, such as each group's own last loss.
-    is_behind = not was_exact or has_replaced_weights
+    # A plain value may differ on purpose, such as each group's own loss. So plain values are
+    # ignored while the joiner is *in sync*: its state was exact, and this check has found its
+    # weights still equal to the donor's.
+    is_in_sync = was_exact and not pieces.replaced_weights
     differing = []
     for name in own_state:
         if name not in donors_state:
             continue
-        # A part that was registered since the entry may still have its initial values.
-        compares_values = name in new_parts or is_behind
+        # Exception: a new part may still have its initial plain values, so it is always compared.
+        compares_values = name in new_parts or not is_in_sync
         if _differs(own_state[name], donors_state[name], pieces, compares_values):
             differing.append(name)
     return differing
 
 
-def _differs(
-    own_state: object, donors_state: object, pieces: Pieces, compares_values: bool
-) -> bool:
+def _differs(own_part: object, fetched_part: object, pieces: Pieces, compares_values: bool) -> bool:
     """Return whether a registered part of the state must be loaded again after a check.
 
     It must if the check has changed its tensors or, with `compares_values`, if one of its plain
     values differs.
     """
-    assert isinstance(own_state, Mapping)
-    assert isinstance(donors_state, Mapping)
-    # `flatten` splits a state into its tensors and a `tree` of all the rest, with the plain values.
-    tree, tensors = flatten({"": donors_state})
+    assert isinstance(own_part, Mapping)
+    assert isinstance(fetched_part, Mapping)
+    # `flatten` splits a state into its tensors and a *tree* of all the rest, with the plain values.
+    # It takes parts by name, and any name will do here.
+    donors_tree, tensors = flatten({"": fetched_part})
+    # These tensors are the joiner's memory, into which the check has written the donor's bytes.
     storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
     # `pieces.changed` has the addresses of the storages in which the check has changed a byte.
     if storages & pieces.changed:
         return True
     if not compares_values:
         return False
-    own_tree, _ = flatten({"": own_state})
-    return tree != own_tree
+    own_tree, _ = flatten({"": own_part})
+    return donors_tree != own_tree

@@ -66,7 +66,7 @@ class Access:
         # council as finished. If the same command is run again while other agents are still
         # exiting, it begins a new job instead of joining them.
         self.is_complete = False
-        # This is None unless this agent is in the council.
+        # Logs the council's changes. It is None unless this agent is in the council.
         self._news: CouncilNews | None = None
         # If this agent has found the council without joining it, this is the council's address.
         self._council_address = ""
@@ -75,22 +75,24 @@ class Access:
     def meeting(self) -> Meeting:
         """Return where the lighthouse and the workers' store are, and if this node hosts them.
 
-        This starts from the settings, and is corrected by what this node really hosts.
+        The settings say what this node is meant to host. The result says what it really hosts.
         """
         meeting = dataclasses.replace(
             self._settings.meeting,
             hosts_lighthouse=self.is_at_endpoint,
             reached_at=lambda: self.hosted.own_hosts if self.hosted is not None else [],
         )
+        # `store` is a fixed address, from the command line, at which this node is to open the
+        # workers' store. Only node 0 has one. With None, the store gets a free port of its host.
         store = meeting.store
         if meeting.failover is not Failover.ON or store is None:
             return meeting
         store_host, _ = store
         if is_this_host(store_host):
             return meeting
-        # The job's node 0 has died, and this machine has replaced it. Only node 0 has a `store` in
-        # its settings, and that address still names the dead machine. The workers must not get the
-        # address as their MASTER_ADDR.
+        # The machine that began as node 0 has died, and this machine has taken its place with the
+        # same command line. So `store` still names the dead machine. Drop that address, or the
+        # workers would get it as their MASTER_ADDR.
         return dataclasses.replace(meeting, store=None)
 
     def open(self) -> None:
@@ -158,12 +160,16 @@ class Access:
             self._stack.enter_context(stack.pop_all())
 
     def _config(self, port: Port, known: KnownNodes, *, volunteers: bool) -> CouncilConfig:
-        """Find this agent's own address, and the peers to contact. Raises LighthouseUnreachable."""
+        """Find this agent's own address, and the peers to contact. Raises LighthouseUnreachable.
+
+        `volunteers` says whether this agent offers to be a voter, one of those who elect a leader.
+        """
         settings = self._settings
         endpoints = settings.meeting.endpoints
         found = (self._council_address,) if self._council_address else ()
         scheduled = _scheduler_addresses(settings)
-        # The order matters: `own_address` uses the first of these to which a route leads.
+        # Other agents may be at these addresses. `own_address` takes the first one to which a route
+        # leads, and returns this machine's address on that route. So the order matters.
         others = (*found, *endpoints, *known.voters, *scheduled)
         deadline = time.monotonic() + settings.rendezvous.connect_timeout
         warn_at = time.monotonic() + WARN_AFTER_S
@@ -227,11 +233,11 @@ class Access:
         """
         first_endpoint = self._settings.meeting.endpoints[0]
         # `standing.reasons` has an entry for each address at which the job was not found.
-        is_job_there = first_endpoint not in standing.reasons
+        is_job_at_endpoint = first_endpoint not in standing.reasons
         # An agent at an endpoint always offers to be a voter. So if the council has just one voter,
         # the agent at the endpoint is presumably that voter, and leads.
-        is_leader_there = is_job_there and len(standing.voters) == 1
-        address = first_endpoint if is_leader_there else leader.address
+        is_leader_at_endpoint = is_job_at_endpoint and len(standing.voters) == 1
+        address = first_endpoint if is_leader_at_endpoint else leader.address
         self._council_address = address
         self.url = f"http://{address}"
 

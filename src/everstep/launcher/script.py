@@ -220,9 +220,11 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     """
     flags = ["-u", "-m"] if run_as == MODULE else ["-u"]
     set_title([sys.executable, *flags, target, *args])
-    # Install the signal handlers that dump stacks, but not for a program (`--no-python`), whose
-    # exec would remove them. The agent could see a handler just before the exec, and send its
-    # signal just after the exec. The signal would then kill the program.
+    # The agent asks for a worker's stacks with a signal. That signal kills a process that has no
+    # handler for it, so the agent first looks in /proc whether there is one.
+    #
+    # A program (`--no-python`) gets no handler here, because of a race: the agent sees the handler,
+    # the exec removes it, and then the signal arrives and kills the program.
     if run_as != COMMAND:
         show_stacks_on_request()
         # With this, a crash in C shows the lines of Python that led there.
@@ -277,7 +279,8 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
         if code is not None:
             exec(code, namespace)
         else:
-            # A folder or an archive is run as `__main__`, and keeps its argv.
+            # With `alter_argv`, runpy puts the module's path into `sys.argv[0]`. A folder or an
+            # archive, whose `module` is "__main__", keeps its own path there instead.
             alter_argv = module != "__main__"
             run_module_as_main(module, alter_argv)
     except BaseException as error:
@@ -305,8 +308,9 @@ def _write_whole_lines_if_shared() -> None:
 def _report_import_of_torch(channel: socket.socket) -> None:
     """Send IMPORTED now if torch is imported already, or else when the script imports it."""
     if "torch" in sys.modules:
-        # This process was a standby. The agent prepares one only if an earlier start has shown that
-        # the script sets no variable that matters to the import of torch. So none is reported.
+        # This process was a standby, so it reports no changed variables. The agent prepares a
+        # standby only after an earlier start has shown that the script's variables do not affect
+        # the import of torch.
         _send_imported(channel, [])
         channel.close()
     else:

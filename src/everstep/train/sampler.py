@@ -4,9 +4,12 @@ This file has what the script calls, and follows the script's loop over epochs. 
 are in other files:
 
 - sampler_progress.py: how far the job has come, which is equal on all members.
-- rank_blocks.py: which batches this rank draws. It calls the samples of one batch a *block*, and a
-  rank's place in the order in which the blocks are dealt out its *slot*.
+- rank_blocks.py: which batches this rank draws.
 - sample_order.py: which index of the dataset a sample has in each epoch.
+
+A *block* is the samples of one batch. A step's blocks are dealt out to the ranks in turn, and a
+rank's place in that order is its *slot*. A group's samples are divided into `share.total` *shares*,
+usually one for each of its ranks.
 
 Two epochs must be told apart. The *job's epoch* is the one that the committed samples have reached.
 The *loop's epoch* is the one that the script is in, and its loop over batches ends with that epoch.
@@ -200,6 +203,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """
         self._check_global_batch_size()
         batches = self._endless_batches(loader) if endless else self._batches(loader)
+        # `local_blocks` is the number of blocks that this rank takes in the step at hand.
         return in_steps(
             self._engine, batches, wants_more=lambda taken: taken < self._blocks.local_blocks
         )
@@ -264,10 +268,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _accept_batch(self) -> bool:
         """Return whether the script gets the batch that the loader has just delivered."""
         if not self._engine.samples.have_drawn:
-            # No sampler or loader has given out a batch for this step yet. But the script may have
-            # reduced a tensor of its own since the previous step, such as a loss for its log. That
-            # has opened a step, which is aborted here. The aborted step has no samples to lose, and
-            # the script keeps the reduction's result.
+            # This is a step's first batch, from any sampler or loader. Since the previous step, the
+            # script may have reduced a tensor of its own, such as a loss for its log. Such a
+            # reduction opens a step. Abort that step, so that the batch begins a new one. No
+            # samples are lost, and the script keeps the reduction's result.
             self._engine.skip_open_step()
         is_epoch_over = self._try_end_epoch()
         if not is_epoch_over:
@@ -316,6 +320,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             )
         while not self._try_end_epoch():
             self._engine.start_step()
+            # `set_epoch` may have put the loop's epoch ahead of the job's.
             self._skip_to(self._loop_epoch)
             block = self._blocks.prefetch(self._loop_epoch)
             if block is None:
@@ -394,7 +399,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def check(self, contributions: Contributions) -> str:
         """Return why these contributions must not commit together, or ""."""
         share = self._blocks.share
-        # In a usual step, all slots are filled in order and all members have drawn equally often.
+        # `contributions` says what each member has drawn. In a usual step, all slots are filled in
+        # order and all members have drawn equally often. `common` returns None for any other step.
         is_usual_step = contributions.common(share.total) is not None
         if is_usual_step:
             return ""
@@ -424,11 +430,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 self._warn_if_groups_are_absent(decision.contributions)
             self._progress.commit(block_numbers, decision.contributions, share)
         elif self._progress.may_be_last_step(self._epoch_count):
-            # The aborted step may be the job's final one, which `check` refuses while blocks are
-            # missing. `contributors` lists the members that made the previous committed step. Each
-            # of them keeps its slot, even if it has died. A dead member's blocks would then be
-            # missing in every retry. Clearing the list gives all slots to living members. Every
-            # member sees the abort, and clears its list here.
+            # The job's final step may have aborted. Its retry must deal all blocks to living
+            # members, because `check` refuses a final step that lacks blocks.
+            #
+            # `contributors` reserves a slot for each member of the most recent committed step, even
+            # for one that has died since. Drop these reservations. Every member sees the abort and
+            # does the same, so all still agree on the slots.
             self._progress.contributors = []
         self._blocks.step_decided(self._loop_epoch, is_left_out=decision.is_left_out)
 
@@ -436,6 +443,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """Warn once that the epochs take more steps, if not all groups have made this step."""
         if len(contributions) < self._engine.announced_groups and not self._has_warned_of_steps:
             self._has_warned_of_steps = True
+            # Only one rank of the job logs the warning: rank 0 of the first member.
             first_member = next(iter(contributions))
             is_logging_rank = self._engine.rank_name == f"{first_member.replica_id}/0"
             # A loop with endless epochs, such as a trainer's, ends after a number of steps. The

@@ -6,6 +6,15 @@ summary.py calls `group_row` for each group that it lists. The functions here sh
     job      the job's raw status, whose entries the header of summary.py explains
     member   the group's row in the raw status, or None if it is not connected
     report   what the group's agents have reported (node_book.py)
+
+The text about what happens next is an `Advice` (advice.py): a tuple of text pieces. It is cut
+wherever a command in it needs options such as `--lighthouse`, which are inserted when it is shown:
+
+    pieces   ("run `everstep restart 3 ", "` now")
+    shown    run `everstep restart 3 --lighthouse node0:29400` now
+
+A text without such a gap is a tuple of one piece. `advice(...)` concatenates strings and Advice.
+`as_entries` turns an Advice into the row's entries "next" and "next_around_lighthouse".
 """
 
 from collections.abc import Mapping
@@ -96,6 +105,8 @@ def _missed_group_entries(
     # If the lighthouse itself has only just begun, a group's silence proves nothing yet.
     if job.get("has_just_begun") and record.state is GroupState.SILENT:
         row |= {"state": "expected", "why": "it has not reached the new lighthouse yet"}
+    # `missed["next"]` is the lighthouse's advice about the absent group. A group that is being
+    # restarted keeps its default advice, which says that its agent starts it again.
     if record.state is not GroupState.RESTARTING:
         row |= as_entries((missed["next"],))
     return row
@@ -158,9 +169,10 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     report = _agent_report(job, record.name)
     if record.state is not GroupState.FAILED:
         return None
+    # `agent_action` is the agent's text about what it does after the failure: it either restarts
+    # the group or gives it up. The text is "" until the agent has decided.
     if record.agent_action:
-        # An agent either restarts a failed group or gives it up. The state is not RESTARTING, so
-        # this agent has given the group up.
+        # A group that is restarted has the state RESTARTING. This one is FAILED, so it is given up.
         return _how_to_start_given_up(record, job_id, report)
     if _has_agent(record, job):
         # The agent may still restart the group.
@@ -179,7 +191,8 @@ def _how_to_start_given_up(record: GroupRecord, job_id: str, report: Row) -> Adv
     Or, at least a minute after the failure, run this on its node or on another: `everstep run ...`
     """
     options = option_words(rdzv_id=job_id, replica_group_id=record.name)
-    # A command is a tuple of text pieces. The code that shows it puts `--lighthouse` between them.
+    # An agent reports the command that starts its group, as an Advice. Without a report, the user
+    # sees `everstep run --lighthouse ... --rdzv-id ... --replica-group-id ... SCRIPT`.
     command_pieces = report.get("command") or ("everstep run ", f" {options} SCRIPT")
     then: Advice = ("Then",)
     if report.get("can_restart"):
