@@ -1,10 +1,14 @@
 """The reconfigurable process group over Gloo, for tensors on the CPU.
 
 Each quorum has a Gloo group of its own, which rebuilt.py builds on a helper thread. A *group*
-here is such a communicator, not a replica group. quorum_group.py describes the stages in which it
-ends: condemn, cut, drain and take down.
+here is such a communicator, not a replica group. A group ends in stages (quorum_group.py):
 
-Gloo's own abort does nothing. So we abort a group by *severing* its sockets: we call `shutdown()`
+    condemn      no more operations start
+    cut          the operations under way are made to fail
+    drain        the caller waits until those operations have ended
+    take_down    the group's threads and descriptors are freed
+
+Gloo's own abort does nothing. So we cut a group by *severing* its sockets: we call `shutdown()`
 on their receiving side, which wakes the threads that wait on them. gloo_sockets.py finds and severs
 the sockets.
 
@@ -82,7 +86,16 @@ class GlooProcessGroup(RebuiltProcessGroup):
 
 
 class GlooGroup(QuorumGroup[GlooWork]):
-    """The Gloo group of one quorum, and the sockets that belong to it."""
+    """The Gloo group of one quorum, and the sockets that belong to it.
+
+    These attributes come from the base class:
+
+    - `_failure`: the error that new operations raise, through `failure()`. It is set when the build
+      fails, when an operation has a transport error, or when the group is condemned.
+    - `is_condemned`: whether `condemn` has been called.
+    - `build_ended`: an Event that is set when the build has succeeded or failed.
+    - `_pending`: the operations that may still be running.
+    """
 
     def __init__(self, membership: Membership, bind_host: str | None, threads: int) -> None:
         super().__init__(membership)
@@ -102,6 +115,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
 
     @property
     def is_usable(self) -> bool:
+        """Whether the group is built and not condemned. This ignores the errors of operations."""
         return self._gloo is not None and not self.is_condemned
 
     def allreduce(self, tensor: Tensor, op: ReduceOp) -> GlooWork:
@@ -118,8 +132,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
     def record_error(self, error: str) -> None:
         """Record an operation's error.
 
-        After a transport error the group is unusable, and all later operations raise that error.
-        Any other error, such as that of a tensor that cannot be reduced, leaves the group usable.
+        A *transport error* comes from Gloo's connections. It becomes the group's `_failure`, unless
+        the group has one already. Any other error, such as that of a tensor that cannot be reduced,
+        affects only its own operation.
         """
         if _is_transport_error(error) and self._failure is None:
             self._failure = self._to_peer_lost(error)
@@ -136,7 +151,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
 
         The peers keep sending until they learn of the abort. A closed socket would answer them with
         a reset, which can leave their send stuck. So the severed sockets stay open for a moment,
-        until a timer closes them.
+        until the *linger timer* closes them.
 
         If no operation is pending, pass `is_idle=True` to close the sockets at once instead.
         """
@@ -153,7 +168,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
                 self._sockets.close_severed_later(HELPER_NAME)
 
     def check_connections(self) -> None:
-        """Abort the whole group if one of its connections has ended.
+        """Condemn and cut the whole group if one of its connections has ended.
 
         Operations call this while they wait. Gloo itself fails only the operations that wait on
         the closed connection, and not always even those (gloo_work.py).
@@ -203,12 +218,11 @@ class GlooGroup(QuorumGroup[GlooWork]):
         That takes up to 20 ms, during which the GIL is released. A stuck operation makes it longer.
         """
         self.condemn()
-        # `linger_timer` is the timer that `cut` starts to close the severed sockets. If the timer
-        # exists, the group is already cut.
+        # Cut the group, unless an earlier `cut` has already started the linger timer.
         if self._sockets.linger_timer is None:
             self.cut(is_idle=not self._pending)
-        # Wait for the operations with the base class's `drain`, because `self.drain` would stop
-        # waiting GIVE_UP_AFTER_S after the cut.
+        # Wait for the operations. `self.drain` would shorten the wait to GIVE_UP_AFTER_S, so this
+        # calls the base class's method.
         super().drain(time.monotonic() + TAKE_DOWN_TIMEOUT_S)
         with self._cut_lock:
             linger = self._sockets.linger_timer
@@ -226,6 +240,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # Break the reference cycle with the operations. It would keep sockets and a thread alive.
         self._pending.clear()
         # Dropping these references frees torch's objects, unless the group was parked above.
+        # Gloo's *device* is the object that owns the listening socket.
         self._sockets.device = None
         self._gloo = None
         if self.wires is not None:
@@ -258,8 +273,10 @@ class GlooGroup(QuorumGroup[GlooWork]):
     def _exchange_introductions(self, gloo_value: bytes) -> list[bytes]:
         """Exchange introductions with all members, and return each one's Gloo value, by rank.
 
-        Gloo connects only after this has returned. So the peers' addresses, by which `cut`
-        recognises the group's connections, are known before any connection exists.
+        A *Gloo value* is what Gloo publishes for a rank, so that the other ranks can connect to it.
+
+        This also records the peers' addresses, by which `cut` recognises the group's connections.
+        Gloo connects only after this method has returned, so `cut` can recognise every connection.
         """
         listen_address = self._sockets.listen_address
         assert listen_address is not None
@@ -269,6 +286,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # Until the exchange, `self.payloads` holds only this member's own payload.
         (own_payload,) = self.payloads
         own = _Introduction(joined(listen_address), gloo_value, vote_port, own_payload)
+        # `_gather` puts our value into the store, and returns the values of all members, by rank.
         members = list(map(_decode, self._gather("members", _encode(own))))
         self._sockets.rank_by_address = {
             host_and_port(member.address): rank

@@ -2,7 +2,8 @@
 
 A joiner's script starts at the top of its loop, so it must take over the state that the members
 have at the top of theirs. A group that is *left out* has lost its place in the quorum. It must join
-again, and it too may take over the state only at the top of its loop.
+again, and it too may take over the state only at the top of its loop. A group finds out that it is
+left out either from the result of a vote, or between two votes.
 
 A transfer of state starts when a step begins. So the gate holds a step back in two cases:
 
@@ -39,7 +40,8 @@ class StepGate:
         self._top_of_loop: tuple[CodeType, int] | None = None
         # The latest vote has admitted joiners, who wait for the next step to begin.
         self._are_joiners_waiting = False
-        # This group lost its place in the quorum in the latest step, and must join again.
+        # The result of the latest step says that this group is left out. A group that finds out
+        # between two votes does not set this flag.
         self._was_left_out = False
         # A forward pass or `zero_grad()` would have begun the step, but that was put off until the
         # script's next entrance.
@@ -104,9 +106,12 @@ class StepGate:
     def give_up_entrance(self) -> bool:
         """Stop awaiting an entrance, and return whether the caller must now begin the step.
 
-        The Engine calls this when the script is about to reduce or vote. Usually this group awaits
-        no entrance by then, and there is nothing to do. Otherwise the expected entrance has failed
-        to come, and this group must either begin the step or sit it out.
+        The Engine calls this when the script is about to reduce or vote. If this group still awaits
+        an entrance by then, the entrance has failed to come. What happens next depends on why the
+        group has waited:
+
+        - It has to send its state to joiners. The step begins now.
+        - It is left out, and has to receive the state. The group sits the step out.
         """
         if not self.awaits_entrance:
             return False
@@ -115,14 +120,17 @@ class StepGate:
         if only_sends_state:
             # The other members need this group in the step, so the step cannot wait any longer.
             return True
-        # This group is left out, and has to receive the state. That must not happen in the middle
-        # of a pass, so the group sits out at least this step.
+        # This group is left out, even if it found out between votes and `_was_left_out` is False.
+        # It must not receive the state in the middle of a pass, so it sits out at least this step.
         if not self.sits_out:
             self._steps_to_sit_out = 1
         return False
 
     def left_out_between_votes(self) -> None:
-        """Sit out the rest of the iteration. If the iteration has just ended, do nothing."""
+        """Sit out the rest of the iteration, unless the most recent step has ended it.
+
+        The Engine calls this when it is about to begin a step, and finds this group left out.
+        """
         if not self.ends_iteration() and not self.sits_out:
             self._steps_to_sit_out = SIT_OUT_STEPS_MAX
 
@@ -141,17 +149,20 @@ class StepGate:
         self.turns.take(turn)
 
     def sit_step_out(self, known_step: int) -> StepResult:
-        """Count a step that this group sits out, and return a result for it without a vote."""
+        """Count a step that this group sits out, and return a result for it without a vote.
+
+        `known_step` is the job's most recent committed step, as far as this group knows.
+        """
         self._steps_to_sit_out -= 1
         return StepResult(
             committed=False, step=known_step, participants=0, why=_SITS_OUT, is_left_out=True
         )
 
     def left_out_in_vote(self) -> None:
-        """Sit out the rest of the iteration.
+        """Sit out the rest of the iteration, because the vote says that this group is left out.
 
-        The Engine calls `step_decided` next. If this step has ended the iteration, that call stops
-        the sitting out at once.
+        If this step is the iteration's final one, nothing remains to sit out. `step_decided`, which
+        the Engine calls next, handles that case.
         """
         self._steps_to_sit_out = SIT_OUT_STEPS_MAX
 
@@ -159,5 +170,6 @@ class StepGate:
         """Stop sitting out if the iteration has ended, and note whether a transfer is due."""
         if self.sits_out and self.ends_iteration():
             self._steps_to_sit_out = 0
+        # `lets_in` says that the vote has admitted joiners.
         self._are_joiners_waiting = decision.lets_in
         self._was_left_out = decision.is_left_out

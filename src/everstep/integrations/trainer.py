@@ -49,9 +49,9 @@ def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
     """Return the Manager of a trainer on this device. `arguments` come from the script.
 
     By default the agent starts all workers as one torch.distributed world, since the model might be
-    sharded over them. Under these trainers each worker holds the whole model. So if the workers
-    were started as one world, this asks the agent to restart them as replica groups, and never
-    returns.
+    sharded over them. Under these trainers each worker holds the whole model, and can be a replica
+    group. So in such a world, `start_again_as_groups` asks the agent to restart the workers as
+    groups, and never returns. If the workers were started in any other way, it returns at once.
     """
     script_chooses_lighthouse_or_group = any(
         arguments.get(name) is not None for name in PLACE_ARGUMENTS
@@ -73,11 +73,11 @@ def write_on_main(
     """Call `write` in the main process, while the other groups wait. All groups call this together.
 
     The other groups wait for at most SHARE_TIMEOUT_S (engine/evaluation.py). If the first group
-    dies meanwhile, the next group writes instead. Nobody waits for that second try.
+    dies meanwhile, the next group writes instead, and nobody waits for that group.
 
-    A trainer writes only if it believes that it runs in the main process. `set_main` tells the
-    trainer whether it does. A group may have only just become the first, so `set_main(True)` is
-    called right before `write`.
+    A trainer has its own flag for "this is the main process", and writes only if the flag is set.
+    `set_main` sets or clears the flag. It is called right before `write`, because this group may
+    have only just become the first.
     """
 
     def write_if(is_main: bool) -> bool:
@@ -90,14 +90,18 @@ def write_on_main(
     def write_if_first() -> bool:
         return write_if(is_main=manager.participating_rank() == 0)
 
-    # This calls `write_if_first` in the first group, and returns the result in all groups. If no
-    # result comes, every other group calls `write_if_first` itself. Only one of them may write,
-    # which is why that function checks the group's rank.
+    # `run_in_first_group` calls `write_if_first` in the first group, and sends the result to the
+    # other groups. A group that gets no result calls `write_if_first` itself. There are four cases:
+    #
+    # 1. The first group writes, and its result arrives. This is the usual case.
+    # 2. The first group is too slow. It keeps `participating_rank` 0, so no other group writes.
+    # 3. The first group dies, and is removed from the quorum. The next group now has
+    #    `participating_rank` 0, and writes in its own call of `write_if_first`.
+    # 4. The first group dies, but is still in the quorum. No survivor has `participating_rank` 0,
+    #    so `write_if_first` returns False in all of them.
     is_written = engine_of(manager).run_in_first_group(write_if_first)
-    # Suppose that the first group has died, and the lighthouse has not noticed yet. The dead group
-    # then still has `participating_rank` 0, so no survivor has written above. But before it
-    # returns, `run_in_first_group` sets `manager.is_main` in the lowest-ranked survivor. That
-    # survivor writes now.
+    # In case 4, the next group writes here. `run_in_first_group` has noticed the death, and has set
+    # `manager.is_main` in that group.
     if not is_written and manager.is_main:
         write_if(is_main=True)
 
@@ -147,10 +151,10 @@ class ReplicaGroupLoader:
     def up_to_end(self, epoch: Iterator[Any]) -> Iterator[Any]:
         """Yield from `epoch`, an iterator over this loader, and stop before it would be exhausted.
 
-        Suppose that a trainer wants 4 batches for a step, and the epoch has only 2 left. Asking for
-        a third would end the iterator for good. But that step may abort, or commit without the
-        samples of a group that has died. The lost samples are then drawn again in the same epoch,
-        so the iterator must still work.
+        Suppose that a trainer wants 4 batches for a step, and the epoch has only 2 left. Asking
+        `epoch` for a third would exhaust it for good. But `epoch` may be needed again: the step may
+        abort, or commit without the samples of a group that has died. The lost samples are then
+        drawn again in the same epoch.
         """
         for batch in epoch:
             yield batch
@@ -173,10 +177,11 @@ class ReplicaGroupLoader:
     state_dict = position
 
     def load_state_dict(self, _: object) -> None:
-        """Ignore the checkpoint's position, which Lightning passes after this group has joined.
+        """Do nothing. The integrations load a checkpoint's position with `restore_position`.
 
-        By then the group may have taken over a newer position from the others, and must keep it. So
-        the integrations load a checkpoint's position before the join, with `restore_position`.
+        They do that before this group joins the job. Lightning calls this method only after the
+        join. By then the group may have taken over a newer position from the others, and must keep
+        that one.
         """
 
     def restore_position(self, position: dict[str, Any]) -> None:
@@ -207,6 +212,8 @@ class ReplicaGroupLoader:
     @property
     def batches_left(self) -> int:
         """How many more batches this process draws in the epoch, if no group joins or leaves."""
+        # The sampler's length counts the batches left in the epoch. It still includes the
+        # `batches_drawn` for the current step.
         return 0 if self.is_at_end else max(1, len(self._sampler) - self._sampler.batches_drawn)
 
     @property
@@ -220,4 +227,5 @@ class ReplicaGroupLoader:
 
 def is_position(state: dict[str, Any]) -> bool:
     """Return whether `ReplicaGroupLoader.position` made this state, in this release or earlier."""
+    # The sampler marks its state with `formats.KEY`. A state from an earlier release may lack it.
     return formats.KEY in state or "cursor" in state

@@ -1,7 +1,8 @@
 """Records this process's heartbeats and sections, from which its agent detects hangs.
 
 They go into the *page*: memory that this process shares with its agent, the node's `everstep run`.
-Each `with es.section(name):` has a row in it (page.py).
+Each `with es.section(name):` has a row in it (page.py). This file allocates the rows, and writes
+the heartbeats. A section's start and end are written by its SectionHandle, in sections.py.
 
 A process begins with a private page that nobody reads. Its first heartbeat or section switches to
 the agent's page, if there is an agent (`attach`). A forked child, such as a DataLoader worker, goes
@@ -14,15 +15,10 @@ The agent learns its timeouts from past *intervals*, such as the time between tw
 Track (track.py) writes their count and the longest recent one into the page. The first few
 intervals are the *warm-up*, which the agent does not learn from.
 
-The three operations also set Python attributes, such as a section's `is_open`. A signal handler
-that raises in the middle could leave a section open in Python, but closed in the page. CPython runs
-signal handlers only at calls and in loops. So each operation calls the clock first, and then uses
-plain assignments, between which no handler can run.
-
-The exception is an occasional call to a Track, in which a handler can run. That call is placed
-where an interruption cannot leave a section half open. A section's start calls the Track before it
-marks the section as open. A section's end and a heartbeat call the Track after their time is in the
-page.
+If you change `heartbeat` or a SectionHandle, keep it safe from signal handlers that raise. Such a
+handler could leave an update half done: for example, a section would be open in Python, but closed
+in the page. CPython runs signal handlers only at calls and in loops. So each update consists of
+plain assignments. The calls to the clock and to a Track come before or after those assignments.
 """
 
 import functools
@@ -121,6 +117,7 @@ class Beats:
         self._beat_intervals += 1
         interval = now - self._last_beat_at
         if interval > self._threshold_ns or now > self._refresh_at:
+            # A signal handler may raise during this call, so the page is written before it.
             self._threshold_ns, self._refresh_at = self._note_beat(
                 self._beat_intervals, interval, now
             )
@@ -184,9 +181,9 @@ class Beats:
     def mark_unused(self, names: Collection[str]) -> None:
         """Make these closed sections look unused to the agent, until they are used again.
 
-        Once a rank has used a section, the agent also limits its time outside of all sections.
-        That limit is meant only for scripts that use sections. But Everstep opens sections too, for
-        example for a checkpoint. So Everstep marks its own sections as unused afterwards.
+        Once a rank has used any section, the agent also limits the time that the rank spends
+        outside of all sections. That limit is meant only for scripts that open sections themselves.
+        Everstep opens sections too, for example for a checkpoint, and calls this method afterwards.
         """
         for number, row in enumerate(list(self._rows)):
             if row.name in names and not row.is_open:
@@ -207,11 +204,11 @@ class Beats:
     def rebind(self, words: Words) -> None:
         """Switch to the page `words`, and copy the content of the old page into it."""
         with self._lock:
-            # The new page must keep its magic number, its owner's pid, and the words that belong to
-            # step_hook.py. So only the words in these two slices are copied.
+            # The page has a header, followed by the rows. The new header must keep its magic number
+            # and its owner's pid, which come first, and the words of step_hook.py, which come last.
             header_between_pid_and_steps = slice(page.W_PID + 1, page.W_STEP_PIPE)
             all_rows = slice(page.HEADER_WORDS, None)
-            # The new page must also keep the agent's safety factor, which lies in the first slice.
+            # The copy overwrites the safety factor that the agent has set, so it is put back.
             agents_factor = words[page.W_SAFETY_FACTOR]
             for part in (header_between_pid_and_steps, all_rows):
                 words[part] = self.words[part]
@@ -244,7 +241,8 @@ class Beats:
     def observed(self) -> dict[str, Observed]:
         """Return the intervals seen so far, keyed by a section's name, HEARTBEAT or OUTSIDE.
 
-        Warm-up intervals are not counted, so an entry may have a count of 0 (track.py).
+        OUTSIDE stands for the time outside of all sections. A key without any interval is omitted.
+        A key that has only warm-up intervals is included, with a count of 0.
         """
         tracks = [(HEARTBEAT, self._between_beats), (OUTSIDE, self._outside_sections)]
         tracks += [(row.name, row.track) for row in self._rows]
@@ -276,7 +274,10 @@ class Beats:
         return publish
 
     def _note_beat(self, number: int, interval_ns: int, now: int) -> tuple[int, int]:
-        """Record the `number`th interval. Return the new `_threshold_ns` and `_refresh_at`."""
+        """Report an interval between heartbeats. Return the new `_threshold_ns` and `_refresh_at`.
+
+        `number` counts the intervals from 1 on.
+        """
         if number == 0:
             # This is the first heartbeat, so there is no interval yet.
             self._run_first_use_hook()
