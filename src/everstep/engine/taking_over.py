@@ -1,8 +1,9 @@
 """Fetches the job's state from other members when this group joins a quorum, and loads it.
 
 The members that send the state are its *donors*. They wait in a barrier during the fetch
-(recovering.py). The joiner either fetches the whole state, or only enough to follow the steps as
-a *partial* member, which copies the rest while the others train (catching_up.py).
+(recovering.py). The joiner either fetches the whole state, or only enough to enter as a *partial*
+member. A partial member *runs along*: it follows the steps, and copies the rest of the state while
+the others train (catching_up.py).
 
 A rank's state is *torn* while its tensors hold fetched values that are not yet proven to be the
 job's whole state (held_state.py).
@@ -90,6 +91,7 @@ class TakeOver:
             # Once every rank has reported this, the machine has them all call `apply`.
             presence.feed(StateRecovered(quorum_id))
             return
+        # A group of one rank meets its donors in the barrier, and applies the state right here.
         with presence.reporting_failure(quorum_id):
             self._transfers.wait_in_barrier()
             self._load_fetched()
@@ -101,22 +103,25 @@ class TakeOver:
         try:
             self._fetched = self._catch_up.enter(move, transfer.donors[0], transfer.key)
         finally:
+            # Even a fetch that has failed may have overwritten some of this rank's tensors.
             self._held.is_torn |= self._catch_up.has_written
 
     def _fetch_whole(self, move: Recover) -> None:
         """Fetch the state from the donors, verify it, and keep it for `_load_fetched`."""
-        # Free the values that an earlier fetch has kept. This fetch brings all values again.
+        # This rank may have fetched weights once before its group joined (first_weights.py). Values
+        # for which the script had no tensor yet, such as an optimizer's moments, were then put into
+        # `unplaced_tensors`. Free that memory, since the fetch below brings all values again.
         self._catch_up.first_weights.unplaced_tensors = {}
         presence = self._presence
         started_at = time.monotonic()
         step = move.lineage.step
-        own = self._state.save()
+        own_state = self._state.save()
         transfer = self._transfers.describe(move.lineage, self._transfers.rank, move.donors)
         # The fetch's report knows a donor by its address, or by its name if it has no address.
         donor_names = {donor.address or donor.name: donor.name for donor in transfer.donors}
         presence.log.info("recovering step=%d from=%s", step, ",".join(donor_names.values()))
         is_in_place = self._may_overwrite(move)
-        fetch = presence.transport.fetch(transfer, Arrival(own, in_place=is_in_place))
+        fetch = presence.transport.fetch(transfer, Arrival(own_state, in_place=is_in_place))
         report = fetch.report
         progress_template = RecoveryReport(
             quorum_id=move.quorum.id, step=step, transport=presence.transport.name
@@ -143,7 +148,7 @@ class TakeOver:
         A failed transfer would leave them partly overwritten. So the answer is no in these cases:
 
         - The group has other ranks, and all must apply their parts together.
-        - The group was evicted. Its state was the job's once, and may be the last one left.
+        - The group was evicted. Its state was the job's once, and may be the only copy left.
         - The history has just begun. If the donor dies, this group may have to begin the history
           from its own initial state.
         """

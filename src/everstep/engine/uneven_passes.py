@@ -104,24 +104,26 @@ class UnevenPasses:
         # commits, and joiners take it over with the state.
         self.are_announced = False
         # Two numbers: how many members the history's first step had, and their highest incarnation.
-        # Only `may_be_uneven` needs them. Joiners take them over with the state.
+        # An *incarnation* is the number of a group's start, and later starts get higher numbers.
+        # Only `may_be_uneven` needs the two numbers. Joiners take them over with the state.
         self.first_members: list[int] = []
         self._step = _Step()
 
     def may_be_uneven(self, members: Collection[MemberId]) -> bool:
         """Return whether the groups may make different numbers of passes from now on.
 
-        The Engine asks this to know when to turn off a feature that needs equal numbers of passes
-        (`Engine._note_commit`). Call this after every commit, with the step's members.
+        A wrapped module may broadcast its buffers before each forward pass, which works only while
+        all groups make equally many passes. In a group of several ranks, the Engine calls this
+        method after every commit, with the step's members. On True it turns the broadcast off.
 
         The answer is True if both of these hold:
 
-        - Some step has had several passes of one module.
+        - Some step has had several passes of one module, which has set `are_announced`.
         - A group has come or gone since the history's first step, so the groups may no longer
           count their batches alike.
 
-        The history's first call sets `first_members`, and later calls compare with it. Every member
-        holds the same `first_members`, and so gets the same answer.
+        The call after the history's first step sets `first_members`, and later calls compare with
+        it. Every member holds the same `first_members`, and so gets the same answer.
         """
         # These two numbers show whether a group has come or gone. A group that leaves lowers the
         # count of members. A group that starts later raises the highest incarnation.
@@ -156,8 +158,9 @@ class UnevenPasses:
         for module in modules:
             module.end_open_pass()
         step.is_closed = True
-        # In the end, all take the gradients of the members with the most passes. A member without
-        # the job's state has useless gradients, so it reports -1 passes, and is never among those.
+        # In the end, all take the gradients of the members with the most passes. `holds_state` is
+        # False in a joiner that still copies the job's state. Its gradients are useless, so it
+        # reports -1 passes to keep them from being taken.
         own_passes = step.own_passes if holds_state else -1
         while True:
             numbers = self._announcement(own_passes)

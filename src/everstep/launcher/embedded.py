@@ -3,6 +3,8 @@
 The *lighthouse* is the server that coordinates a job, and the *agent* is a node's `everstep run`
 process. An embedded lighthouse dies with its agent. The next lighthouse rebuilds its view of the
 job from what the clients report. When the job ends, its web page is saved for `everstep report`.
+
+This file also chooses the job's default token, and the URL by which workers reach the lighthouse.
 """
 
 import contextlib
@@ -76,12 +78,12 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
         try:
             lighthouse = stack.enter_context(Lighthouse.in_thread(lighthouse_settings(settings)))
         except CannotListen as error:
-            # With `hosts_only_if_free` this is no error. This node then assumes that the process
-            # which has the port is the lighthouse, and connects to it.
             if not meeting.hosts_only_if_free or meeting.lighthouse is None:
                 raise ConfigError(
                     f"{error.problem}: give another --master-port or --rdzv-endpoint"
                 ) from error
+            # `hosts_only_if_free` means that another agent on this machine may have started the
+            # lighthouse first. Assume that the port belongs to that lighthouse, and connect to it.
             log.info(
                 "another process already listens on the lighthouse's port: %s", meeting.lighthouse
             )
@@ -119,6 +121,8 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
     # Under failover, `url` is this agent's *door*: the port that leads to the job's lighthouse.
     is_door = meeting.failover is not Failover.OFF
     with contextlib.ExitStack() as stack:
+        # Registering writes an entry into a folder that only this user can open. From that entry,
+        # other commands find the lighthouse and its token (link/local_lighthouses.py).
         if settings.token is not None and (is_private or is_door):
             local = LocalLighthouse(
                 url=url,
@@ -204,19 +208,24 @@ def url_for_workers(url: str, hosted: Hosted, local_addr: str | None) -> str:
 
 
 def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str:
-    """Return the lighthouse's URL for workers whose groups are given by number or by name.
+    """Return the URL as `url_for_workers` does, but wait for this machine's address if needed.
 
-    `url_for_workers` learns this machine's address from the connections of other nodes. But these
-    groups may start before any other node has connected. So if the host in `url` resolves to
-    loopback here, and no better address is known yet, this waits for the first such connection.
+    Groups are *named* if they come from `--replica-groups N` or `--replica-group-id`. The agent
+    starts named groups without waiting for the nodes of other groups. So perhaps no other node has
+    connected yet, and `url_for_workers` cannot know this machine's address.
+
+    That matters only if the host name in `url` resolves to loopback here. This function then waits
+    for the first connection from another node, for at most FIRST_CONTACT_TIMEOUT_S.
     """
     host = urlsplit(url).hostname or ""
+    # `is_loopback` looks only at how the host is written: True for "127.0.0.1", False for "node0".
     if is_loopback(host) or not _resolves_to_loopback(host):
         return url
     workers_url = url_for_workers(url, hosted, settings.options.local_addr)
     # If all groups run on this node, no other node has to reach its workers.
     has_all_groups = settings.replica_groups_total == len(settings.replica_groups)
-    if workers_url != url or has_all_groups:
+    has_found_address = workers_url != url
+    if has_found_address or has_all_groups:
         return workers_url
     log.info(
         "waiting up to %.0f s for another node to connect, which reveals this node's address",

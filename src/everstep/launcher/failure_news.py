@@ -30,8 +30,8 @@ class FailureNews:
         self._logged_incidents: collections.deque[Incident] = collections.deque(
             maxlen=INCIDENTS_MAX
         )
-        # The last failure that this agent logged directly, because the lighthouse was unreachable.
-        # That failure is not logged again when the lighthouse sends it back as an incident.
+        # The text of the latest failure that `log_directly` has logged. That failure is not logged
+        # again when the lighthouse sends it back as an incident.
         self._logged_failure = ""
 
     def make_report(
@@ -58,10 +58,11 @@ class FailureNews:
         )
 
     def _cause_to_report(self, failure: ReportFailure, first: Failure | None) -> str:
-        """Return why workers died.
+        """Return the CAUSE in the line "group 1 died (CAUSE)". Usually that is `failure.why`.
 
         With `--max-restarts auto`, a script that raises before its first step may do so at every
-        start. Such an exception is spelled out only the first time.
+        start. Such an exception is spelled out only the first time. When it is raised again, the
+        line reads "group 1 died (of the same exception)".
         """
         if not self._settings.has_automatic_restarts or not failure.is_before_first_step:
             return failure.why
@@ -79,7 +80,8 @@ class FailureNews:
     def log_incident(self, incident: Incident) -> bool:
         """Log an incident, and return whether it is new.
 
-        The link of each group on this node delivers a copy. Only the first one counts.
+        Each group on this node has its own link to the lighthouse, and each link delivers a copy of
+        the incident. Only the first copy counts as new.
         """
         if incident in self._logged_incidents:
             return False

@@ -1,7 +1,10 @@
 """Follows this rank's batches of a DistributedSampler, from the DataLoader to their commit.
 
-A *block* is the samples of one batch, given by their *positions* in the stream of all epochs. Each
-rank that draws samples has a *slot*, which says which blocks of a step it gets (sample_stream.py).
+A *block* is the samples of one batch, given by their *positions* in the stream of all epochs. A
+replica group's samples are split into *shares*, usually one for each of its ranks. A step deals its
+blocks out in turn to the shares of all groups, and a share's place in that order is its *slot*
+(sample_stream.py). For example, 3 groups with 4 shares each have 12 slots.
+
 A DataLoader's workers fetch ahead, so this rank's blocks pass through these places:
 
     drawn for the loader  ->  `_prefetched`  ->  given to the script  ->  `used`  ->  committed
@@ -41,8 +44,9 @@ class RankBlocks:
         self._slot = 0
         self._slots = 1
         self._step_blocks = 1
-        # How many of the step's blocks this rank takes. If a step has 2 blocks and 3 slots, this is
-        # 0 in the third slot. Such a rank still gets a batch, but its gradients do not count.
+        # How many of the step's blocks this rank takes. With the sampler's `global_batch_size`, a
+        # step may have only 2 blocks for 3 slots. The rank in the third slot then takes 0 blocks.
+        # That rank still gets a batch, but its gradients do not count.
         self.local_blocks = 1
 
         # The blocks that the loader has been given, and whose batches it has not delivered yet.
@@ -52,7 +56,8 @@ class RankBlocks:
         # The blocks whose batches the script has been given, and which are not committed yet.
         self.used: list[list[int]] = []
         # How many blocks at the start of `used` have had their gradients reduced. `step_decided`
-        # resets this count. If a GradScaler skips an update, `step_decided` is not called.
+        # resets this count after each step. Exception: if a GradScaler skips the update,
+        # `step_decided` is not called, and the count carries over into the next step.
         self._reduced_blocks = 0
 
     # ---- this rank's part of a step
@@ -61,8 +66,7 @@ class RankBlocks:
     def share(self) -> Share:
         """Which share of its group's samples this rank draws.
 
-        Usually each rank has its own share: rank 1 of 4 draws `Share(number=1, total=4)`. Each
-        share of each group has a slot: 3 groups with 4 shares each have 12 slots.
+        Usually each rank has its own share: rank 1 of 4 draws `Share(number=1, total=4)`.
         """
         if self._given_share is not None:
             return Share(*self._given_share)
@@ -75,7 +79,11 @@ class RankBlocks:
         """Work out this rank's slot and number of blocks from the members of the step at hand."""
         members, me = self._engine.members()
         # `groups` is in the order of the slots. The *contributors* come first: the groups that made
-        # the latest committed step, even if they have died since. The new members follow.
+        # the latest committed step. The new members follow.
+        #
+        # A contributor that has died since still has its slots in this step. Members learn of a
+        # death at different times. If each member renumbered the slots as soon as it knew, two
+        # members could take the same slot, and draw the same samples.
         groups = slots_of(self._progress.contributors, members)
         if me not in groups:
             # This group has no slot: it is left out of the quorum, and is not a contributor either.
@@ -89,8 +97,9 @@ class RankBlocks:
         # 1. A step's gradients are reduced, and then a GradScaler skips the update.
         # 2. The step's blocks stay in `used`, so that they can commit with the next step.
         # 3. Before the next step a group joins, which changes the slots.
-        # This rank would now commit more blocks than the new member, which had no part in the
-        # skipped step. To prevent that, drop the blocks. They will be drawn again.
+        # A commit works out from a rank's current slot which blocks the rank has trained on. The
+        # blocks in `used` were drawn for the old slots, so the wrong samples would be marked as
+        # trained. To prevent that, drop the blocks. They will be drawn again.
         has_reduced_blocks = self._reduced_blocks > 0
         if has_reduced_blocks and have_slots_changed:
             self.used.clear()
@@ -141,9 +150,9 @@ class RankBlocks:
         if steps == 0:
             return 0
 
-        # With `global_batch_size`, a step in which a group has died commits too few blocks. The
-        # missing blocks are *owed*. The epoch's remaining steps make up for them, by taking *extra*
-        # blocks beyond `usual_blocks`.
+        # With `global_batch_size`, every step is meant to commit `usual_blocks` blocks. A step in
+        # which a group has died commits fewer, and the missing blocks are *owed*. The epoch's
+        # remaining steps make up for the owed blocks, by taking *extra* blocks.
         #
         # All ranks of a group must draw equally often, so extra blocks come in sets, with one block
         # for each share. If a group has 4 shares, a set has 4 blocks.
@@ -151,9 +160,10 @@ class RankBlocks:
             step_blocks = usual_blocks + extra_sets * self.share.total
             return max(1, blocks_for_slot(slot, slots, step_blocks))
 
+        # If each rank owes 7 blocks, then 7 sets are owed.
+        owed_sets = self._progress.owed_blocks_per_rank(self.share)
         # Spread the owed sets evenly. With 7 sets and 5 steps, 3 smaller steps take one set each,
         # and 2 larger steps take two sets each.
-        owed_sets = self._progress.owed_blocks_per_rank(self.share)
         sets, larger_steps = divmod(owed_sets, steps)
         smaller_steps = steps - larger_steps
         return smaller_steps * batches_in_step(sets) + larger_steps * batches_in_step(sets + 1)
