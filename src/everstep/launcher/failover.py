@@ -7,7 +7,7 @@ The lighthouse is the server that coordinates a job. An agent is a node's `evers
 - ON: Each agent joins the job's *council*. Agents look for the council at the endpoints, and an
   agent that listens at an endpoint creates the council if there is none. The council elects the
   agent that runs the lighthouse, and elects another if that agent's node is lost. Workers connect
-  to their own agent's door, which leads to the current lighthouse.
+  to a port of their own agent, its *door*, which leads to the current lighthouse.
 - IF_REGROUPED: The job begins as a *plain world*, which has no replica groups, as under torchrun.
   Only the agent at the endpoint is in the council. The other agents ask the council where the
   lighthouse is, and connect to the lighthouse directly. The script may later ask to be restarted
@@ -66,20 +66,24 @@ class Access:
         # council as finished. If the same command is run again while other agents are still
         # exiting, it begins a new job instead of joining them.
         self.is_complete = False
-        # Logs the council's changes. It is None unless this agent is in the council.
+        # Logs the council's changes, and saves the voters' addresses in a file, so that a restarted
+        # agent can find the job. It is None unless this agent is in the council.
         self._news: CouncilNews | None = None
         # If this agent has found the council without joining it, this is the council's address.
         self._council_address = ""
 
     @property
     def meeting(self) -> Meeting:
-        """Return where the lighthouse and the workers' store are, and if this node hosts them.
+        """Return the settings' Meeting, updated with what this agent has found out in `open`.
 
-        The settings say what this node is meant to host. The result says what it really hosts.
+        A Meeting says where the lighthouse and the workers' store are, and if this node hosts them.
         """
         meeting = dataclasses.replace(
             self._settings.meeting,
+            # With failover the lighthouse can move between agents. This field stays True for an
+            # agent at an endpoint, wherever the lighthouse runs at the moment.
             hosts_lighthouse=self.is_at_endpoint,
+            # The function returns this machine's addresses at which others have reached the agent.
             reached_at=lambda: self.hosted.own_hosts if self.hosted is not None else [],
         )
         # `store` is a fixed address, from the command line, at which this node is to open the
@@ -109,14 +113,13 @@ class Access:
     def regroup(self) -> None:
         """Switch failover on, if the job allows it, when a plain world restarts as groups."""
         if self._news is not None:
-            # This agent is in the council already. From now on it logs the council's changes, and
-            # saves the voters' addresses in a file, so that a restarted agent can find the job.
+            # This agent is in the council already, but its CouncilNews has been idle so far.
             self._news.is_quiet = False
         elif self._council_address:
             self._join(has_failover=True)
 
     def _join(self, *, has_failover: bool) -> None:
-        """Find the council, wait for its leader, and set `url`.
+        """Find the council, wait for its *leader*, the agent with the lighthouse, and set `url`.
 
         If `has_failover` is False, only an agent at an endpoint stays in the council. Any other
         agent runs its FailoverNode just until it has found the lighthouse.
@@ -196,9 +199,10 @@ class Access:
     def _watch(
         self, stack: contextlib.ExitStack, node: FailoverNode, config: CouncilConfig, is_quiet: bool
     ) -> CouncilNews:
-        """Log changes in the council until `stack` closes.
+        """Log changes in the council, and save its voters' addresses, until `stack` closes.
 
-        If the job has ended by then, drop the addresses that this machine has stored for it.
+        If the job has ended by then, drop the saved addresses. With `is_quiet`, logging and saving
+        begin only at `regroup`.
         """
         settings = self._settings
         known = KnownNodes(
@@ -234,8 +238,8 @@ class Access:
         first_endpoint = self._settings.meeting.endpoints[0]
         # `standing.reasons` has an entry for each address at which the job was not found.
         is_job_at_endpoint = first_endpoint not in standing.reasons
-        # An agent at an endpoint always offers to be a voter. So if the council has just one voter,
-        # the agent at the endpoint is presumably that voter, and leads.
+        # The leader is one of the voters, and an agent at an endpoint always offers to be a voter.
+        # If the council has just one voter, the agent at the endpoint is presumably the leader.
         is_leader_at_endpoint = is_job_at_endpoint and len(standing.voters) == 1
         address = first_endpoint if is_leader_at_endpoint else leader.address
         self._council_address = address
@@ -260,7 +264,7 @@ def access_to_lighthouse(settings: JobSettings) -> Iterator[Access]:
 
 
 def _scheduler_addresses(settings: JobSettings) -> list[str]:
-    """Return the addresses of the nodes that the scheduler names."""
+    """Return the job's nodes as a scheduler like Slurm lists them, with the endpoint's port."""
     meeting = settings.meeting
     if is_loopback(meeting.lighthouse_bind):
         return []
@@ -279,8 +283,8 @@ def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
     endpoints = settings.meeting.endpoints
     has_warned = False
     while (standing := node.standing()).leader is None:
-        # An endpoint is *foreign* if what answers there is no failover agent of this job, but, for
-        # example, an `everstep lighthouse`. Settle for that only if no council is found anywhere.
+        # An endpoint is *foreign* if something other than this job's council answers there, such as
+        # an `everstep lighthouse`. Use that server only if the search has found no council.
         is_foreign = any(endpoint in standing.foreign for endpoint in endpoints)
         if is_foreign and standing.has_searched and not standing.council:
             break

@@ -113,9 +113,9 @@ class EverstepOptions:
         metavar="HOST:PORT",
         default_in_words="a node of the job runs one",
     )
-    # `default="0"` only makes this option a switch, which takes no value. If the user gives neither
-    # --failover nor --no-failover, meeting.py decides. For example, it turns failover on for a job
-    # that has `--replica-groups auto` and three or more nodes.
+    # If the user gives neither --failover nor --no-failover, meeting.py decides. For example, it
+    # turns failover on for a job that has `--replica-groups auto` and three or more nodes.
+    # `default="0"` is here only because a FLAG without a default would need a value after it.
     failover: bool = option(
         FLAG,
         "If the lighthouse's node is lost, another of three or more nodes takes over.",
@@ -164,6 +164,9 @@ class EverstepOptions:
         more_help="This makes 3 the default of --max-restarts.",
         default="0",
     )
+    # Without this option, --restart-on-hang tells a hang from long work, such as a validation.
+    # Ranks "stand still" when their stacks do not change and they do no I/O. They then get only a
+    # minute. Ranks that are busy but make no step get 30 minutes (core/hangs/stalls.py).
     hang_timeout: float | None = option(
         LIMIT,
         "The time without an optimizer step after which --restart-on-hang acts.",
@@ -177,6 +180,8 @@ class EverstepOptions:
         default="0",
         is_rare=True,
     )
+    # A *standby*, or "spare interpreter", is a Python process that has imported torch and waits to
+    # become a restarted worker (starter.py).
     no_standby: bool = option(
         FLAG, "Keep no spare interpreters, which makes restarts slower.", default="0", is_rare=True
     )
@@ -234,7 +239,8 @@ class TorchrunOptions:
         NAME,
         "The job's name at the lighthouse. Default: EVERSTEP_JOB_ID, else `default`. A job on "
         "a single node with its own lighthouse gets a random name.",
-        # This is torchrun's default. settings.py ignores it, and chooses as the help says.
+        # "none" is torchrun's default, and is not used. Without --rdzv-id, settings.py chooses the
+        # name as the help above says.
         default="none",
     )
     rdzv_conf: Mapping[str, str] = option(
