@@ -264,7 +264,7 @@ def access_to_lighthouse(settings: JobSettings) -> Iterator[Access]:
 
 
 def _scheduler_addresses(settings: JobSettings) -> list[str]:
-    """Return the job's nodes as a scheduler like Slurm lists them, with the endpoint's port."""
+    """Return the addresses of the job's first few nodes, as Slurm or Kubernetes names them."""
     meeting = settings.meeting
     if is_loopback(meeting.lighthouse_bind):
         return []
