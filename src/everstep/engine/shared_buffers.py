@@ -16,6 +16,8 @@ The wrapper makes the broadcast before a pass. The broadcast waits for all ranks
 following kinds of forward pass cannot broadcast, and use the kept values instead:
 
 - A validation through the wrapper. One group may run it alone.
+- A *rollout*: a pass in training mode without gradients, as in reinforcement learning.
+- Every pass, once the groups are known or expected to make different numbers of passes.
 - A pass in a group whose ranks hold different parts of the model. They may be pipeline stages,
   which run one after another.
 - A direct call of the inner module, in a script that has never called the wrapper. (Once the script
@@ -110,7 +112,7 @@ class SharedBuffers:
         # How the script calls the module, as far as this process has seen.
         self._is_wrapper_called = False
         self._is_inner_called = False
-        # Whether the previous pass was a *rollout*: a pass in training mode without gradients.
+        # Whether the previous pass was a rollout.
         self._follows_rollout = False
 
     def state_replaced(self) -> None:
@@ -159,11 +161,11 @@ class SharedBuffers:
 
     @property
     def _is_rollout(self) -> bool:
-        """Whether this pass is in training mode without gradients, as in reinforcement learning.
+        """Whether this pass is in training mode without gradients.
 
-        Such a *rollout* changes the buffers. Under torch's DDP the next training pass sees those
-        changes, since DDP skips the broadcast after a pass without gradients. This class also tries
-        to preserve a rollout's changes, in `_write_broadcast` and `_prepare_without_broadcast`.
+        A rollout changes the buffers. Under torch's DDP the next training pass sees those changes,
+        since DDP skips the broadcast after a pass without gradients. This class also tries to
+        preserve a rollout's changes, in `_write_broadcast` and `_prepare_without_broadcast`.
         """
         return self._module.training and not torch.is_grad_enabled()
 
@@ -171,9 +173,9 @@ class SharedBuffers:
         if not self.are_shared:
             return False
         holds_part_of_model = copies is None and self._engine.presence.group_size > 1
-        # The broadcast needs all groups to make the same number of forward passes.
-        # `makes_optional` becomes False once the numbers differ, or are likely to. That stops all
-        # *optional* reductions, which a step can do without, and this broadcast is one of them.
+        # The broadcast is an *optional* reduction, which a step can do without. It works only while
+        # all groups make the same number of forward passes. Once the numbers differ, or are likely
+        # to, `makes_optional` is False.
         return not holds_part_of_model and self._engine.stepper.makes_optional
 
     def _save_for_rollback(self) -> torch.Tensor | None:
@@ -209,11 +211,11 @@ class SharedBuffers:
         """Write a broadcast's values into the module.
 
         Exception: right after a rollout, skip the small buffers (`self._small`), so that the
-        rollout's changes to them survive. They can do without this broadcast, because they got the
-        first group's kept values just before the rollout.
+        rollout's changes to them survive. The small buffers are still shared between the groups,
+        because the rollout began by applying the kept values.
 
-        The remaining buffers, such as large ones, are often left out of the kept values (see
-        `before_vote`). They need this broadcast, even though it overwrites a rollout's changes.
+        The other buffers are always written, even over a rollout's changes. The kept values often
+        include only the small buffers (see `before_vote`), so the others need this broadcast.
         """
         skipped_places = self._small.places if self._follows_rollout else ()
         self.all.write(snapshot, skipped={place.name for place in skipped_places})

@@ -29,12 +29,13 @@ from everstep.engine.vote import END_OF_STEP, decode_vote, encode_vote
 class AttemptRecord:
     """What the Stepper gathers during one attempt at a step, for the ballot and the result."""
 
-    # A *header* tells all members which samples each has drawn (header.py). Each backward pass that
-    # is reduced has one. A step that does not begin by reducing gradients has one more.
+    # A *header* tells all members which samples each has drawn (header.py). The Stepper adds one
+    # for each backward pass whose gradients are reduced. It also adds one if the step begins with
+    # another reduction, such as `manager.allreduce`, or if the step reduces nothing.
     headers: list[StepHeader] = dataclasses.field(default_factory=list)
     # The digest of the weights that the step began with, once it is computed.
     weights: int | None = None
-    # How many tensors of its own the script has begun to reduce.
+    # How many reductions the script has started itself, such as with `manager.allreduce`.
     own_reductions: int = 0
     # The script has all results, and wants the step decided.
     is_at_vote: bool = False
@@ -89,8 +90,8 @@ class Voter:
         self._presence.timekeeper.wait_for_vote()
         numbers = encode_vote(vote, self._comparison.settings())
         process_group = self._presence.process_group
-        # The exchange takes the minimum of each number over all members. If the quorum has partial
-        # members, the vote has a standing, and the exchange also collects every member's standing.
+        # The exchange takes the minimum of each number over all members. `vote.standing` is set
+        # only in a quorum with partial members. There the exchange also collects all standings.
         if vote.standing is None:
             ended = decode_vote(quorum.id, process_group.least(END_OF_STEP, numbers))
         else:
@@ -119,11 +120,13 @@ class Voter:
         standing: Standing,
     ) -> Ballot:
         """Return this rank's ballot, with a record of how the rank has computed the step."""
+        # A *unit* is the reductions whose results the script gets at once. `needed_units` leaves
+        # out the optional ones, which broadcast a module's buffers before a forward pass.
         first_unit = journal.needed_units[0]
         contributions = merge_headers(attempt.headers)
         assert first_unit.issued_in is not None
-        # `made_by` says in which quorum each unit was reduced. Each header then adds which samples
-        # the members have contributed.
+        # The digest covers two things: the quorum in which each unit was reduced (`made_by`), and
+        # the samples that the members have contributed (the headers).
         samples_digest = journal.made_by()
         for header in attempt.headers:
             samples_digest = header.digest(samples_digest)

@@ -116,10 +116,10 @@ class Checkpointer(Checkpoints):
         self._start_id = ""
         self._writer: Writer | None = None
         self._warned_folders: set[str] = set()
-        # The last committed step, if this group is the one that writes checkpoints. Otherwise None.
+        # The newest committed step, if this group is the one that writes checkpoints. Else None.
         self._step_to_save: int | None = None
-        # The step of the save that was begun last, even if it has failed. After a resume it is the
-        # step of the checkpoint.
+        # The step of the most recently begun save, even if that save has failed. After a resume it
+        # is the step of the checkpoint.
         self._last_save_begun_step: int | None = None
         self._latest_save: BackgroundSave | None = None
         self._timeouts_in_a_row = 0
@@ -218,8 +218,10 @@ class Checkpointer(Checkpoints):
             log.warning("%s; the folder's owner is looked up again before the first save", error)
 
     def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
+        """Adopt the quorum's history and job name, and warn if a group names another folder."""
         writer = self._writer_for(history)
-        # `saved_job` is empty if it comes from a group that has no Checkpointer.
+        # The argument `saved_job` is the job's name in its checkpoints, as told by one member of
+        # the quorum. It is empty if that member has no Checkpointer.
         self.saved_job = saved_job or writer.ownership.history
         own_url = self._storage.url
         other_urls = {url: group for group, url in folders.items() if url not in ("", own_url)}
@@ -293,9 +295,9 @@ class Checkpointer(Checkpoints):
     def save(self, state: Mapping[str, object]) -> None:
         self.is_asked_for = False
         if self._has_save_to_begin:
-            # This rank may still be writing its part of the previous save, for example to storage
-            # that hangs. Nobody needs that part any more: a new save is due only after the previous
-            # save has completed or failed on rank 0.
+            # A periodic save becomes due only after the previous save has completed or failed on
+            # rank 0. Another rank may still be writing its part of that save, for example to
+            # storage that hangs. Nobody needs that part any more, so cancel the write.
             if self._latest_save is not None:
                 self._latest_save.cancel()
             with not_a_hang():
@@ -325,7 +327,7 @@ class Checkpointer(Checkpoints):
 
     @property
     def _should_save_again(self) -> bool:
-        """Whether the last step has had only a periodic save, which has failed."""
+        """Whether the job's final step has had only a periodic save, and that save has failed."""
         # A group of several ranks never saves again. Only rank 0 knows whether a save was
         # completed, and it cannot tell the others, since the group may have left the job by now.
         if self._ranks > 1 or self._step_to_save is None or self._latest_save is None:
@@ -337,7 +339,8 @@ class Checkpointer(Checkpoints):
     def _rename_writer(self) -> None:
         """Give the Writer a new name, so that the next save uses new file names.
 
-        The failed save may be complete despite its error, so its data must not be overwritten.
+        A save that has reported an error may still have left a complete checkpoint. A second save
+        of the same step must not overwrite those files.
         """
         assert self._writer is not None
         name = files.digest_of(self._writer.name.encode())
@@ -351,7 +354,8 @@ class Checkpointer(Checkpoints):
     def _begin_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
         assert self._step_to_save is not None
         assert self._writer is not None
-        # If the previous save still runs, the new one gets it as `previous` and waits for it.
+        # The job may end while a periodic save still runs. The job's last save then gets the
+        # running save as `previous`, and waits for it.
         previous = self._latest_save
         if previous is not None and previous.is_over:
             self._timeouts_in_a_row = self._timeouts_in_a_row + 1 if previous.has_timed_out else 0
