@@ -30,7 +30,8 @@ T = TypeVar("T")
 
 ROUND_STORE_TIMEOUT = datetime.timedelta(seconds=300)
 
-# The answer to `everstep admit` and to the setting `crash_loop_limit`, which both have no effect.
+# The command `everstep admit` and the setting `crash_loop_limit` are still accepted, but have no
+# effect. Whoever uses them is told this.
 NO_CRASH_LOOPS = (
     "the lighthouse holds no group back any more; `everstep run --max-restarts N` gives up a "
     "group that fails again and again"
@@ -75,7 +76,10 @@ def run_before_step(manager_or_engine: Any, before_step: Callable[[], object]) -
 
 
 def leaders_store(host: str, port: int, timeout: datetime.timedelta) -> "Store":
-    """Host the store at EVERSTEP_GROUP_LEADER, for ranks that were started without a launcher."""
+    """Support the variable EVERSTEP_GROUP_LEADER of 0.1.0, by hosting a store at that address.
+
+    The variable serves ranks that were started without a launcher. Their rank 0 calls this.
+    """
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
     # By itself a TCPStore would listen on every address of this machine.
@@ -102,7 +106,10 @@ def leaders_store(host: str, port: int, timeout: datetime.timedelta) -> "Store":
 
 @dataclasses.dataclass(frozen=True)
 class TransferAuth:
-    """Signs and verifies with the job token. A recovery transport gets it as `place.auth`."""
+    """Signs and verifies with the job token, for recovery transports that were written for 0.1.0.
+
+    Such a transport finds this object in `Place.auth` (recovery/transport.py).
+    """
 
     token: bytes = dataclasses.field(repr=False)
 
@@ -117,7 +124,7 @@ class TransferAuth:
 
 
 class CloseScope(str, enum.Enum):
-    """What `NodeClient.close` ends."""
+    """The argument `scope` of `NodeClient.close` in 0.1.0, which says what the call ends."""
 
     # The round that this node is in. All nodes may join the next one.
     ROUND = "round"
@@ -142,7 +149,10 @@ def takes_close_scope(close: Callable[P, bool]) -> Callable[P, bool]:
 
 
 def round_store(address: str, round_name: str) -> "Store":
-    """Connect to the TCPStore that rank 0 has opened for a round, under keys of that round."""
+    """Support `NodeClient.store` of 0.1.0, by connecting to the store of a rendezvous round.
+
+    Rank 0 has opened a TCPStore at `address`. The result prefixes all keys with the round's name.
+    """
     from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]
 
     host, port = host_and_port(address)

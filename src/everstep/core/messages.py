@@ -139,7 +139,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     store: str = ""
     # The URL of the server from which joiners fetch the member's state. It is rank 0's server.
     recovery: str = ""
-    # The identity of the lighthouse, from the last Welcome. It is "" in a fresh process.
+    # The id of the lighthouse's record of the job (JournalRecord), as the most recent Welcome gave
+    # it. It is "" in a fresh process.
     lighthouse: str = ""
     # The first step waits for this many groups. It is 0 if the number is not known.
     expected_replicas: int = 0
@@ -150,28 +151,29 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     start_step: int = 0
     # The names that the agents gave to the group's processes, by rank. "" means there is no agent.
     workers: tuple[str, ...] = ()
-    # The member's whole quorum. It is sent only after a refusal with RefusalCode.STRANGER.
+    # The member's whole quorum. It is sent only after the lighthouse has refused the member for
+    # holding state that the lighthouse does not know of (RefusalCode.STRANGER).
     quorum: Quorum | None = None
     # Members of its quorum that seem dead, because a failed collective or a Notice has named them.
     # A lighthouse that has restarted waits only briefly for them to connect.
     gone: tuple[MemberId, ...] = ()
     # The file name of the script that the process runs, or "" if that is not known.
     script: str = ""
-    # The ranges of quorum ids that the lighthouse has skipped (core/branches.py), as the last
-    # Welcome gave them.
+    # The ranges of quorum ids that the lighthouse has skipped (core/branches.py), as the most
+    # recent Welcome gave them.
     gaps: tuple[Gap, ...] = ()
     # The first few members of the sender's quorum, or else of the newest quorum that it has heard
     # of. They may hold state too, so a lighthouse that has lost its record waits for them.
     peers: tuple[str, ...] = ()
-    # The newest round that the member has answered. It ignores older ones.
+    # The newest round that the member has answered. The member ignores older rounds.
     round: FailureRound = NO_ROUND
     # The releases of Everstep that its ranks run, sorted, each once. Release 0.2.0 sends none.
     releases: tuple[str, ...] = ()
-    # The Manager's `drain_grace_s`. From it the lighthouse derives how long the group waits when it
-    # is asked to leave, for example for another group to take over its state.
+    # The Manager's `drain_grace_s`. A group that is asked to leave may have to wait, for example
+    # until another group has taken over its state. The lighthouse derives that wait from this time.
     drain_grace_s: Seconds = 0.0
-    # For each rank, the address at which it serves its state while it trains. A group reads from
-    # there before it joins (see AskDonor). This is empty if the member does not offer that.
+    # For each rank, the address at which it serves its state while it trains. A new group reads the
+    # state there before joining (see AskDonor). This is empty if the member does not offer that.
     lends_at: tuple[str, ...] = ()
 
 
@@ -251,7 +253,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     job_time: JobTime = JobTime()
     # The age of the newest checkpoint that this member knows of, or 0 if it knows of none.
     saved_s_ago: Seconds = 0.0
-    # A step, and the loss after it. This is the last loss that the script has reported.
+    # A step, and the loss after it. This is the most recent loss that the script has reported.
     loss: tuple[int, float] | None = None
     # The script's loop ends after this step. It is 0 if that is not known.
     last_step: int = 0
@@ -300,8 +302,9 @@ class Welcome(msgspec.Struct, frozen=True, tag="welcome"):
     """The answer to Hello. It gives the member its id, and says how often to send heartbeats."""
 
     member: MemberId
-    # The id of the lighthouse's record of the job, which outlives a restart if the journal does.
-    # Once a member holds state, every later Welcome must bring the same id.
+    # The id of the lighthouse's record of the job (JournalRecord). A restarted lighthouse keeps the
+    # id unless its journal is lost. Once a member holds state, every later Welcome must bring the
+    # same id.
     lighthouse: str
     heartbeat_interval_s: Interval
     min_replicas: int = 1
@@ -381,7 +384,7 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
     detail: str
     # The member that is refused. A newer incarnation on the same link ignores the refusal.
     member: MemberId | None = None
-    # After EVICTED the process goes on under this incarnation, without state.
+    # If `code` is EVICTED, the process goes on under this incarnation, without state.
     incarnation: int = 0
 
 
@@ -458,6 +461,7 @@ class JournalRecord(msgspec.Struct, frozen=True):
     """All that the lighthouse must remember of a job. Each record replaces the previous one."""
 
     job_id: str
+    # The id of the job's record. It stays the same when the record is updated.
     lighthouse: str
     # The first part of every quorum id. It grows with each start of the lighthouse.
     epoch: int

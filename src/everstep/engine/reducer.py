@@ -76,7 +76,7 @@ class Reducer:
         # `_install_hooks` sets this.
         self._forward_hook: RemovableHandle | None = None
 
-        # It is False within `no_sync()`.
+        # Whether backward passes may reduce their gradients. This is False within `no_sync()`.
         self.is_syncing = True
         # True under accelerate, where the script never sees the wrapper. A call of the module then
         # counts as a call of the wrapper.
@@ -87,8 +87,9 @@ class Reducer:
         # A joiner may receive values for buffers and submodules that its script has not created
         # yet. These *late entries* wait here until the script creates them.
         self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
-        # A module that is wrapped with `init_sync` after the first step has begun needs the first
-        # member's weights. This is False until the module's first forward pass broadcasts them.
+        # Normally True. A module that is wrapped with `init_sync` after the first step has begun
+        # needs the first member's weights. The flag is then False until the module's first forward
+        # pass broadcasts those weights.
         self._are_weights_shared = not (init_sync and engine.has_ever_begun)
         self._has_checked_sharding = False
 
@@ -193,7 +194,8 @@ class Reducer:
 
         torch.func may have replaced the parameters with temporary tensors, the *stand-ins*.
         Beginning a step may send, load or save the weights, so the stand-ins are set aside for that
-        time. They stay if the step has begun already, or if torch.compile is tracing this call.
+        time. But they stay in place if the step has begun already, or if torch.compile is tracing
+        this call.
         """
         if self._engine.is_between_steps and not torch.compiler.is_compiling():
             with self._stand_ins.set_aside():
@@ -218,10 +220,10 @@ class Reducer:
             )
 
     def _forget_failed_backward_pass(self) -> None:
-        """Forget a backward pass that has raised an exception, and so has never ended.
+        """Forget a backward pass that has raised an exception before it began to reduce anything.
 
-        Exception: a pass that has already launched the reduction of a bucket stays open. Its other
-        buckets are reduced later.
+        Such a pass never ends, and so is still in `_pass`. If a failed pass has begun to reduce a
+        bucket, the pass stays open, and its other buckets are reduced later.
         """
         if self._pass is not None and not self._pass.launched:
             self._pass = None
@@ -296,6 +298,8 @@ class Reducer:
         self._are_weights_shared = state["is_shared"]
         changed = self._trained.take_over(flags)
         if changed:
+            # Warn that the loaded flags have overruled the script's. "One of them" means this
+            # script on one side, and the first group or the checkpoint on the other.
             self._engine.advice.overruled(f"{changed} parameters are frozen in only one of them")
 
     # ---- what the engine calls

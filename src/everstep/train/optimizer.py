@@ -171,15 +171,15 @@ class Optimizer(torch.optim.Optimizer):
 
     def _check_averaged(self) -> None:
         """Raise ConfigError if a parameter's gradient is not averaged over the replica groups."""
-        # A module that es.DistributedDataParallel wraps is averaged in every step. So one check is
-        # enough, until the script wraps another module. But a script that wraps no module must
-        # average the gradients itself, and is checked in every step.
+        # A script that wraps no module must average the gradients itself, and is checked in every
+        # step. Otherwise one check is enough until the script wraps another module, since
+        # es.DistributedDataParallel averages in every step.
         wrapped_count = self._engine.modules.wrapped_so_far
         if wrapped_count == 0 or wrapped_count != self._modules_at_last_check:
-            # Fed parameters, such as master weights, are exempt from the check. The script is
-            # assumed to derive their gradients from the averaged gradients of a wrapped module.
+            # Fed parameters, such as master weights, get their gradients from the script. We assume
+            # that the script derives those from the averaged gradients of a wrapped module. So fed
+            # parameters are exempt from the check, unless no module is wrapped.
             fed_ids = self._fed.stop_and_find()
-            # The exception is a script without a wrapped module: all its parameters are checked.
             exempt: set[int] = set() if wrapped_count == 0 else fed_ids
             self._engine.check_averaged(it for it in self._parameters() if id(it) not in exempt)
             self._modules_at_last_check = wrapped_count
@@ -194,7 +194,8 @@ class Optimizer(torch.optim.Optimizer):
         """Return the parameters that belong to no registered module, by index in the optimizer.
 
         A module is registered if the script has wrapped it, or has given it to the Manager. Joiners
-        get the state of those modules. They get all other parameters with the optimizer's state.
+        get the state of those modules. The parameters that this method returns belong to none of
+        them, and so are sent along with the optimizer's state.
         """
         engine = self._engine
         # A script that wraps no module must itself give all trained parameters to the Manager.
@@ -272,7 +273,8 @@ class Optimizer(torch.optim.Optimizer):
     def _kind(self) -> str:
         """A description that is equal for optimizers whose states fit each other.
 
-        With two parameter groups it is, for example, "AdamW of 12+4 parameters with StepLR 0".
+        An example is "AdamW of 12+4 parameters with StepLR 0". That optimizer has two parameter
+        groups, of 12 and 4 parameters, and one scheduler. Schedulers are numbered from 0.
         """
         sizes = "+".join(str(len(group["params"])) for group in self.param_groups)
         schedulers = "".join(f" with {name}" for name in self._script_schedulers.find())

@@ -69,8 +69,8 @@ class Stranger(msgspec.Struct, frozen=True):
 
     hello: Hello
     branch: Branch
-    heard_at: float
-    came_at: float
+    heard_at: float  # the time of its most recent Hello
+    came_at: float  # the time of the Hello that made it a stranger
 
     def is_here(self, now: float) -> bool:
         return now < self.heard_at + STRANGER_TIMEOUT_S
@@ -131,8 +131,8 @@ class JobState:
         self.began_at = 0.0  # when the lighthouse began to serve this job, after its latest start
         self.missed: dict[str, Missed] = {}  # `begin` fills this from the record
         # After a damaged journal, any group may hold state, and the lighthouse knows no names to
-        # put into `missed`. `are_holders_unknown` then prevents a new history. The record keeps
-        # this flag for the next start, as an empty tuple in its field `forgotten`.
+        # put into `missed`. `are_holders_unknown` then prevents a new history. The record's field
+        # `forgotten` lists the missed groups, and an empty tuple there stands for this flag.
         were_holders_unknown = record.forgotten == ()
         self.are_holders_unknown = is_journal_damaged or were_holders_unknown
         self.strangers: dict[str, Stranger] = {}
@@ -202,8 +202,8 @@ class JobState:
         The record may be an old copy that somebody has restored, and nobody knows how many ids were
         issued after it. The wall clock gives a bound, provided that it has not been set back.
 
-        `ids_above` is the number of seconds since a fixed date. A job normally uses less than one
-        epoch a second, and then every epoch used so far is at most `ids_above`. Likewise, a job
+        `config.ids_above` is the number of seconds since a fixed date. A job normally uses less
+        than one epoch a second, so every epoch used so far is at most `ids_above`. Likewise, a job
         normally uses fewer than INCARNATIONS_RESERVED incarnations a second.
         """
         ids_above = self.config.ids_above
@@ -231,6 +231,7 @@ class JobState:
         """
         self.return_deadlines[member] = until
         # After `watch(member, t)`, a silent member is suspected at t + heartbeat_timeout_s.
+        # Subtract the timeout, so that this happens at `until`.
         self.detector.watch(member, until - self.config.heartbeat_timeout_s)
 
     def extend_deadlines(self, seconds: float) -> None:
@@ -390,15 +391,15 @@ class JobState:
         highest_used_epoch = max(self.epoch, self.config.ids_above, quorum.id.epoch)
         self.begin_epoch(highest_used_epoch + 1)
 
-        # A Hello that names a quorum id above `highest_id_seen` can make the lighthouse drop its
-        # current quorum as outdated (old_record.py). The adopted quorum needs protection from that
-        # rule. Suppose that quorum (3, 7) is adopted, and the new epoch is 4. Later a process of
-        # another branch connects, and names quorum (3, 9). Raising `highest_id_seen` to (4, 0) puts
-        # it above (3, 9), and above every other id of an earlier epoch.
+        # Keep a late Hello from undoing this adoption. A Hello that names a quorum id above
+        # `highest_id_seen` can make the lighthouse drop its current quorum (old_record.py).
+        # Suppose that quorum (3, 7) is adopted, and the new epoch is 4. Later a process of another
+        # branch connects, and names quorum (3, 9). That id alone must not make the lighthouse drop
+        # (3, 7). So `highest_id_seen` becomes (4, 0), which is above every id of an earlier epoch.
         start_of_epoch = QuorumId(self.epoch, seq=0)  # no quorum gets this id: `seq` counts from 1
         self.highest_id_seen = start_of_epoch
         # A restarted lighthouse sets `highest_id_seen` from the journal's copy of `newest`. Raise
-        # `newest` too, so that the protection survives a restart.
+        # `newest` too, so that `highest_id_seen` is just as high after a restart.
         self.newest = start_of_epoch
 
         self.ended = False
@@ -408,8 +409,8 @@ class JobState:
         self.stuck.clear()
         hellos = [stranger.hello for stranger in self.strangers.values()]
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
-        # Stop waiting for the missed groups. The exception is a group whose training state is known
-        # to be on another branch than the adopted one.
+        # Stop waiting for the missed groups. But go on waiting for a group whose training state is
+        # known to be on another branch than the adopted one.
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
             missed_branch = stranger.branch if stranger is not None else missed.branch

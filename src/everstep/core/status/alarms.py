@@ -236,16 +236,17 @@ class Alarms:
         if first.training_s is not None and last.training_s is not None:
             goodput = max(0.0, last.training_s - first.training_s) / wall_s
             mean_group_share = statistics.fmean(sample.group_share for sample in self._samples)
-            # While only 3 of 4 groups train, a second should count as 0.75 s of training. Workers
-            # count `training_s` that way only if they know the number of groups
-            # (NUM_REPLICA_GROUPS). For workers that do not know it, cap the goodput at 0.75 here.
-            # Multiplying by 0.75 instead could count the missing group twice.
+            # Missing groups lower the goodput: with 3 of 4 groups training, it is at most 0.75.
+            # `training_s` allows for missing groups only if the workers know the job's number of
+            # groups (NUM_REPLICA_GROUPS). So cap the goodput rather than multiply it by the share,
+            # which could count a missing group twice.
             goodput = min(goodput, mean_group_share)
             if goodput < ask.goodput_min:
                 return f"the goodput was {100 * goodput:.0f} % {when}"
         if usual := summary["usual_steps_per_s"]:
             share = (last.steps - first.steps) / wall_s / usual
-            # A user who has lowered `goodput_min` to 0.3, say, also accepts speeds above 30 %.
+            # A low `goodput_min` lowers the limit for the speed too. With 0.3, for example, the
+            # alarm comes only at 30 % of the usual speed or less.
             if share <= min(SPEED_SHARE_MIN, ask.goodput_min):
                 return f"the job made {100 * share:.0f} % of its usual speed {when}"
         return ""
@@ -281,8 +282,9 @@ def _position(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
     The position says when the asker reports an outage of the lighthouse (see `Answer.turn`). An
     asker that would die with the lighthouse is not listed.
 
-    A voter ignores its position, and reports an outage at once. But an outage may kill all voters.
-    So voters come last, which leaves position 0 to another asker.
+    Voters (see `Ask.is_voter`) report an outage at once, whatever their position. They come last in
+    the list, so that position 0 goes to another asker. That asker then reports at once too, which
+    matters if the outage has killed all voters.
     """
     askers = receiver.askers
     for asker, last in list(askers.items()):
