@@ -85,6 +85,7 @@ class _Held:
         if known is not None:
             return known is Holding.COPIES
         # AUTOMATIC means that the agent has chosen the groups, as with `--replica-groups auto`.
+        # And a script without a process group cannot hold parts, since parts must communicate.
         return grouping() is Grouping.AUTOMATIC or not dist.is_initialized()
 
 
@@ -107,12 +108,11 @@ class Holdings:
         """Forget earlier decisions, since the Manager starts.
 
         `siblings` is the connection to the group's other ranks, or None if there are none.
-        `is_placed_by_launcher` is True if the script has passed no lighthouse, group id or group
-        size to its Manager. Only then may `ask_for_groups` have the agent divide the workers
-        differently.
+        `is_placed_by_launcher` is True if the script leaves it to `everstep run` how the workers
+        form groups: it has passed no lighthouse, group id or group size to its Manager.
         """
         self._is_placed_by_launcher = is_placed_by_launcher
-        # Copies compares weights within the group, so it gets a second Comparison for itself.
+        # The class Copies compares weights within the group, and needs a Comparison of its own.
         self._copies = (
             None if siblings is None else Copies(siblings, self._comparison.with_same_settings())
         )
@@ -173,11 +173,17 @@ class Holdings:
         return self._copies if all(decided) else None
 
     def ask_for_groups(self) -> None:
-        """Have the agent restart the workers as replica groups, unless they may hold parts.
+        """Ask the agent to restart the workers as replica groups, unless they may hold parts.
 
-        This applies only if the agent has started all workers as one torch.distributed world, as
-        torchrun does. A script that has called init_process_group() may hold parts, and is left
-        alone. If the agent restarts the workers, this call does not return (regrouping.py).
+        By default the agent starts all workers as one torch.distributed world, since the model may
+        be sharded over all of them. Workers that hold copies can run as separate replica groups
+        instead, and the job then survives the death of some of them (regrouping.py).
+
+        If the agent restarts the workers, this call does not return. The call does nothing if:
+
+        - the workers are replica groups already, or the script chooses its group by itself;
+        - a module is known to be held in parts;
+        - the script has called init_process_group(), and so may hold parts.
         """
         has_parts = any(held.declared is Holding.PARTS for held in self._held.values())
         if self._is_placed_by_launcher and not has_parts and not dist.is_initialized():
@@ -215,8 +221,9 @@ class Holdings:
     def _decide(self, name: str, held: _Held, copies: Copies) -> Holding:
         """Decide what the ranks hold of this module, and make copies equal.
 
-        The ranks compare their shapes only if the module may be a copy. The stages of a pipeline
-        must not wait for each other here: stage 1 arrives only after stage 0 has run its pass.
+        To compare their shapes, the ranks wait for each other. That would deadlock a pipeline,
+        whose stage 1 gets here only after stage 0 has run its forward pass. So the ranks compare
+        their shapes only if the module looks like a copy.
         """
         if not held.looks_like_copies:
             return held.declared or Holding.UNCLEAR

@@ -82,8 +82,9 @@ class Checkpoints:
         The history begins at `lineage.step`. Raises RecoveryFailed unless this group's newest
         checkpoint is of that step. `own` returns the script's current state, for `load`.
 
-        Exception: if the script's own state is already of that step, the caller passes
-        `is_expected=False`. The group may then have no checkpoint at all, and the result is None.
+        `is_expected` says whether a checkpoint must exist. It is False if the script's own state is
+        already of `lineage.step`, as in a new job at step 0. A group without any checkpoint then
+        gets None instead of the error.
         """
         newest = self.newest()
         if newest is None and not is_expected:
@@ -106,7 +107,7 @@ class Checkpoints:
     def state_replaced(self, since_due_s: float) -> None:
         """Note that a checkpoint or the state of another group has replaced this group's state.
 
-        The loaded state includes a value for the attribute `since_due_s`, which is passed here.
+        `since_due_s` is the value of that attribute in the group that saved or sent the state.
         """
 
     def is_due(self, step: int) -> bool:  # noqa: ARG002
@@ -145,8 +146,8 @@ class LiveState:
 
     def __init__(self) -> None:
         self._parts: dict[str, tuple[Save, Load]] = {}
-        # The *recovered* state, which `load` was given. It is kept for late loads until the next
-        # vote.
+        # The *recovered* state, which has come from another group or from a checkpoint. `load` puts
+        # it here, and it is kept for late loads until the next vote.
         self._recovered: dict[str, object] = {}
         # The parts that have yet to load their recovered state. `load_late` loads them.
         self._pending_loads: OrderedSet[str] = OrderedSet()
@@ -169,6 +170,7 @@ class LiveState:
             raise ConfigError(_NAME_IS_TAKEN.format(name))
         self._parts[name] = (save, load)
         self.new_parts.add(name)
+        # The recovered state may already have an entry for this part. If so, queue a late load.
         self.load_again(name)
 
     @property
@@ -267,10 +269,10 @@ class LiveState:
         ]
 
     def load_again(self, name: str) -> None:
-        """Have `load_late` load this part's recovered state, even if the part has loaded it before.
+        """Queue this part for `load_late`, if the recovered state has an entry for the part.
 
-        The recovered state may fit a part only after the script has changed that part, such as by
-        `optimizer.add_param_group`.
+        A part may need to load twice. For example, the other groups' optimizers have two parameter
+        groups, and a joiner's script calls `add_param_group` only after the first load.
         """
         if name in self._recovered:
             self._pending_loads.add(name)
@@ -295,8 +297,8 @@ class LiveState:
         The engine calls this before every vote, but only the first call after `load` has work to
         do.
 
-        With `may_lack_parts`, a missing part is no error. A partial member passes it, since its
-        script may still make the part in a later step. The part then gets its state from another
+        Exception: a partial member passes `may_lack_parts=True`, which allows missing parts. Its
+        script may still make such a part in a later step. The part then gets its state from another
         group, at a later vote (`CatchUp.check`).
         """
         self.load_late()

@@ -53,20 +53,22 @@ def differing_parts(
 ) -> list[str]:
     """Return the names of the parts that the joiner must load after a check.
 
-    `own_state` is what the joiner's parts returned from `state_dict()` before the check. The check
-    has overwritten its tensors wherever they differed from the donor's. But those tensors may be
-    mere copies, so the script's objects must still load the result.
+    A check goes like this:
 
-    `donors_state` is that result. It has the overwritten tensors, and the donor's plain values.
+    1. The joiner calls `state_dict()` on each of its parts, which gives `own_state`.
+    2. The donor's bytes overwrite the tensors of `own_state` wherever the two differ. Those tensors
+       and the donor's plain values make up `donors_state`.
+    3. The joiner loads the parts that differed from `donors_state`. Overwriting is not enough,
+       since `state_dict()` may return clones of the tensors that the part really uses.
 
-    `was_exact` is True if the joiner's state equalled the donor's right after the previous check
-    or, if this is the first check, right after the joiner entered the quorum.
+    `was_exact` is True if the joiner's state equalled the donor's right after the previous check.
+    For the first check, it refers to the moment right after the joiner entered the quorum.
 
     `new_parts` are the parts that the script has registered since the joiner entered.
     """
-    # A plain value may differ on purpose, such as each group's own loss. So plain values are
-    # ignored while the joiner is *in sync*: its state was exact, and this check has found its
-    # weights still equal to the donor's.
+    # The joiner is *in sync* if its state was exact, and this check has replaced none of its
+    # weights. A plain value that differs then is presumably meant to, such as each group's own
+    # loss. So plain values are ignored while the joiner is in sync.
     is_in_sync = was_exact and not pieces.replaced_weights
     differing = []
     for name in own_state:
@@ -79,18 +81,18 @@ def differing_parts(
     return differing
 
 
-def _differs(own_part: object, fetched_part: object, pieces: Pieces, compares_values: bool) -> bool:
+def _differs(own_part: object, donors_part: object, pieces: Pieces, compares_values: bool) -> bool:
     """Return whether a registered part of the state must be loaded again after a check.
 
     It must if the check has changed its tensors or, with `compares_values`, if one of its plain
     values differs.
     """
     assert isinstance(own_part, Mapping)
-    assert isinstance(fetched_part, Mapping)
+    assert isinstance(donors_part, Mapping)
     # `flatten` splits a state into its tensors and a *tree* of all the rest, with the plain values.
     # It takes parts by name, and any name will do here.
-    donors_tree, tensors = flatten({"": fetched_part})
-    # These tensors are the joiner's memory, into which the check has written the donor's bytes.
+    donors_tree, tensors = flatten({"": donors_part})
+    # The tensors of `donors_part` are the ones into which the check has written the donor's bytes.
     storages = {local_of(tensor).untyped_storage().data_ptr() for tensor in tensors.values()}
     # `pieces.changed` has the addresses of the storages in which the check has changed a byte.
     if storages & pieces.changed:

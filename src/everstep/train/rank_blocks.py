@@ -142,7 +142,7 @@ class RankBlocks:
         slot = self._slot
         slots = self._slots
         if not self._engine.has_ever_begun:
-            # Before the first step all groups are assumed to be there.
+            # The quorum is unknown before the first step. Assume that all groups will be in it.
             slot = 0
             slots = self._engine.announced_groups * self.share.total
         usual_blocks = self._progress.usual_blocks(slots)
@@ -154,13 +154,13 @@ class RankBlocks:
         # which a group has died commits fewer, and the missing blocks are *owed*. The epoch's
         # remaining steps make up for the owed blocks, by taking *extra* blocks.
         #
-        # All ranks of a group must draw equally often, so extra blocks come in sets, with one block
-        # for each share. If a group has 4 shares, a set has 4 blocks.
+        # All ranks of a group must draw equally often, so a step takes its extra blocks in *sets*.
+        # A set gives one more block to each share of one group. With 4 shares, a set has 4 blocks.
         def batches_in_step(extra_sets: int) -> int:
             step_blocks = usual_blocks + extra_sets * self.share.total
             return max(1, blocks_for_slot(slot, slots, step_blocks))
 
-        # If each rank owes 7 blocks, then 7 sets are owed.
+        # This is the job's owed blocks divided by the size of a set: 28 blocks are 7 sets of 4.
         owed_sets = self._progress.owed_blocks_per_rank(self.share)
         # Spread the owed sets evenly. With 7 sets and 5 steps, 3 smaller steps take one set each,
         # and 2 larger steps take two sets each.
@@ -243,7 +243,7 @@ class RankBlocks:
             slots=self._slots,
             draws=len(self.used),
             batch_size=self._progress.batch_size,
-            # Only `sampler.steps()` counts the batches that it hands out. Otherwise the count is 0.
+            # Only `sampler.steps()` sets `batches_handed_out`. In `sampler.batches()` it stays 0.
             weight=max(1, self._engine.step_so_far.batches_handed_out),
         )
 

@@ -57,7 +57,7 @@ class _Laggard(msgspec.Struct):
     beat: Heartbeat
     # When its training thread began its current activity, on the lighthouse's clock.
     since: float
-    # The member was asked for a fresh heartbeat, since it seemed to have passed its limit.
+    # The member was asked for a fresh heartbeat, because it seemed to have passed its limit.
     is_probed: bool = False
 
 
@@ -81,10 +81,10 @@ class ProgressJudge:
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
         self._waiting: OrderedSet[MemberId] = OrderedSet()
-        # The waiting members whose wait shows that the training is not over yet. `limit_of` needs
-        # to know whether there are any. The set omits each member whose heartbeat has the flag
-        # `may_overrun`, which says that the member's loop may run past the job's end.
-        self._waiting_no_overrun: OrderedSet[MemberId] = OrderedSet()
+        # The waiting members that surely have training left to do. Usually that is all of them.
+        # Exception: a restarted group may begin `for step in range(n)` at 0 again, and then run
+        # past the job's end (ending.py). The heartbeats of such a group say `may_overrun`.
+        self._waiting_in_training: OrderedSet[MemberId] = OrderedSet()
         # The most recent moment at which any member began to wait.
         self._last_wait_began_at = 0.0
         # How long each member's most recent fetch of the training state took.
@@ -96,12 +96,12 @@ class ProgressJudge:
         if beat.recovery is not None:
             self._recovery_s[member] = beat.recovery.seconds
         since = now - beat.activity_s
-        self._waiting_no_overrun.discard(member)
+        self._waiting_in_training.discard(member)
         if beat.activity is Activity.WAITING:
             self._laggards.pop(member, None)
             self._waiting.add(member)
             if not beat.may_overrun:
-                self._waiting_no_overrun.add(member)
+                self._waiting_in_training.add(member)
             self._last_wait_began_at = max(self._last_wait_began_at, since)
         else:
             self._waiting.discard(member)
@@ -123,7 +123,7 @@ class ProgressJudge:
     def forget(self, member: MemberId) -> None:
         self._laggards.pop(member, None)
         self._waiting.discard(member)
-        self._waiting_no_overrun.discard(member)
+        self._waiting_in_training.discard(member)
         self._recovery_s.pop(member, None)
         self._learned.forget(member)
 
@@ -137,7 +137,7 @@ class ProgressJudge:
             return quorum is not None and quorum.is_member(member)
 
         self._learned.keep_only(is_member)
-        for table in (self._laggards, self._waiting, self._waiting_no_overrun, self._recovery_s):
+        for table in (self._laggards, self._waiting, self._waiting_in_training, self._recovery_s):
             for member in list(table):
                 if not is_member(member):
                     del table[member]
@@ -149,6 +149,7 @@ class ProgressJudge:
         deadlines = []
         for laggard in self._laggards.values():
             if not is_busy_in_script(laggard.beat):
+                # For example, this laggard fetches the training state. Meanwhile nobody is stuck.
                 return None
             if not laggard.is_probed:
                 deadlines.append(self._awaited_since(laggard) + self.limit_of(laggard.beat))
@@ -223,15 +224,14 @@ class ProgressJudge:
 
         - It has made few steps, and may still be importing, compiling or loading its first batches.
         - It evaluates. Each forward pass in eval mode counts as progress, and restarts the clock.
-        - It may have finished the training, and be saving the final model. Others can be waiting
-          even then: a restarted group begins `for step in range(n)` at 0 again, and runs past the
-          job's end (ending.py). This case applies if all waiting members report `may_overrun`.
+        - It may have finished the training, and be saving the final model. That is possible if all
+          waiting members are restarted groups that may have run past the job's end (`may_overrun`).
         """
         usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
         is_warming_up = beat.steps < STEPS_ENOUGH
         is_evaluating = beat.activity is Activity.EVALUATING
-        all_waiting_may_overrun = bool(self._waiting) and not self._waiting_no_overrun
-        if is_warming_up or is_evaluating or all_waiting_may_overrun:
+        may_have_finished = bool(self._waiting) and not self._waiting_in_training
+        if is_warming_up or is_evaluating or may_have_finished:
             return max(self._initial_s, usual)
         return usual
 
