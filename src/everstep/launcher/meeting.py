@@ -9,6 +9,10 @@ running already. Without that option, one node runs a lighthouse in its agent (`
     the node of the endpoint  otherwise
 
 With failover, that node is only the first host: any other agent may take over (failover.py).
+
+An *endpoint* is an address in `--rdzv-endpoint`. The *workers' store* is the TCPStore at which the
+workers find each other. A job has *explicit groups* if it is given `--replica-groups N` or
+`--replica-group-id`. The groups of `--replica-groups auto` are not explicit.
 """
 
 import enum
@@ -51,8 +55,8 @@ class Meeting:
     lighthouse: str | None = None
     # Whether this node runs a lighthouse in its agent, at `lighthouse_bind` and `lighthouse_port`.
     hosts_lighthouse: bool = False
-    # This agent is the host only because the address names its machine, where other agents may run
-    # too. If the port is taken already, this agent connects to `lighthouse` instead of hosting.
+    # If True and the port is taken already, this agent connects to `lighthouse` instead of hosting.
+    # This is for a host that is chosen by its machine's address: several agents may run there.
     hosts_only_if_free: bool = False
     # Where a lighthouse in an agent listens. All nodes have these values, not only its host. The
     # port is 0 if a lone node takes any free port, or if the lighthouse runs outside of the agents.
@@ -67,8 +71,8 @@ class Meeting:
     # Those of the `endpoints` on which this agent may listen. The others belong to other nodes.
     own_endpoints: tuple[str, ...] = ()
     failover: Failover = Failover.OFF
-    # This returns the addresses of this machine at which other nodes have reached its agent so far.
-    # It returns [] until `Access.meeting` (failover.py) replaces it.
+    # A function that lists this machine's addresses to which other nodes have connected so far.
+    # The default returns []. `Access.meeting` (failover.py) supplies the real function.
     reached_at: Callable[[], list[str]] = field(default=list, compare=False, repr=False)
 
     @property
@@ -97,7 +101,8 @@ def where_to_meet(options: ParsedOptions, node_rank: int | None, machine: Machin
         )
     first, *others = _endpoints(options)
     meeting = _meeting_at(options, first, node_rank, machine)
-    # Failover does not apply to a lone node, or to a lighthouse that runs outside of the agents.
+    # The rest of this function is about failover. Failover does not apply to a lone node, or to a
+    # lighthouse that runs outside of the agents.
     if not meeting.has_agreed_port or meeting.is_alone:
         if others:
             raise ConfigError(
@@ -130,10 +135,12 @@ def _have_equal_precedence(options: ParsedOptions) -> bool:
 
 def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failover:
     """Return what the options say about failover, or else the default for this kind of job."""
-    # If both options are on, the one on the command line wins.
+    # Both options can be on at once: one on the command line, and the other from elsewhere, such as
+    # the environment. Then the one on the command line wins.
     if options.failover and (not options.no_failover or options.is_on_command_line("failover")):
         return Failover.ON
-    # `--failover` may also have been given with a false value, as in EVERSTEP_FAILOVER=0.
+    # The user turns failover off with `--no-failover`, or by giving the option `failover` a false
+    # value, as in EVERSTEP_FAILOVER=0.
     if options.no_failover or options.is_given("failover"):
         if has_several_endpoints:
             raise ConfigError(
@@ -141,10 +148,12 @@ def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failove
                 "one address, or leave failover on"
             )
         return Failover.OFF
+    # The user has made no choice, so the default depends on the kind of job.
     if has_several_endpoints:
         return Failover.ON
     if options.has_explicit_groups or options.max_nodes < FAILOVER_NODES_MIN:
         return Failover.OFF
+    # The job has either automatic replica groups, or no replica groups at all.
     return Failover.ON if options.replica_groups == AUTO else Failover.IF_REGROUPED
 
 
@@ -163,7 +172,7 @@ def _endpoints(options: ParsedOptions) -> list[str]:
     if any(entry.isdecimal() for entry in entries):
         raise ConfigError(f"{name}={text}: write a host before each port")
     parsed = [addresses.ADDRESS.parse(entry, name) for entry in entries]
-    # A host without a port gets the last port that is written, as node0 in `node0,node1:29400`.
+    # A host without a port gets the last port in the list. In `node0,node1:1234`, both get 1234.
     ports = [address.port for address in parsed if address.port is not None]
     default_port = ports[-1] if ports else DEFAULT_PORTS[options.rdzv_backend]
     if 0 in ports:
@@ -237,9 +246,9 @@ def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int |
             f"{options.named('lighthouse')} and --rdzv-endpoint are two lighthouses; give one "
             "of them"
         )
-    # The nodes do not meet at `--master-port` here, but a script without replica groups may rely on
-    # that port. So the first node, which hosts the workers' store, still puts the store there.
-    # With several nodes, `--master-addr` must be given too: its default is a loopback address.
+    # A script without replica groups may expect the workers' store at `--master-port`, as under
+    # torchrun. So if that option is given, node 0 opens the store on that port. With several nodes
+    # this also needs `--master-addr`, whose default is a loopback address.
     is_only_node = options.max_nodes == 1
     can_host_store = is_only_node or (node_rank == 0 and options.is_given("master_addr"))
     has_store_port = backend == "static" and options.is_given("master_port")
@@ -251,7 +260,7 @@ def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int |
 def _static_meeting(
     options: ParsedOptions, node_rank: int | None, machine: Machine, host: str, port: int
 ) -> Meeting:
-    """Return the meeting of the static backend, whose `port` is that of the workers' store."""
+    """Return the meeting of the static backend. `port` is the port of the workers' store."""
     is_one_node = options.max_nodes == 1
     if is_one_node and not options.has_explicit_groups:
         return replace(ALONE, store=(host, port))
@@ -300,8 +309,8 @@ def _address_to_bind(host: str) -> str:
 def _address(options: ParsedOptions, endpoint: str) -> tuple[str, int]:
     """Return the host and port of `endpoint`.
 
-    If that is empty, the static backend uses `--master-addr` and `--master-port`, and any other
-    backend uses localhost.
+    If `endpoint` is empty, the static backend uses `--master-addr` and `--master-port`, and any
+    other backend uses localhost.
     """
     default_port = DEFAULT_PORTS[options.rdzv_backend]
     if endpoint:

@@ -15,10 +15,9 @@ The agent learns its timeouts from past *intervals*, such as the time between tw
 Track (track.py) writes their count and the longest recent one into the page. The first few
 intervals are the *warm-up*, which the agent does not learn from.
 
-If you change `heartbeat` or a SectionHandle, keep it safe from signal handlers that raise. Such a
-handler could leave an update half done: for example, a section would be open in Python, but closed
-in the page. CPython runs signal handlers only at calls and in loops. So each update consists of
-plain assignments. The calls to the clock and to a Track come before or after those assignments.
+A signal handler may raise in the middle of a SectionHandle's start or end. That must not leave the
+section open in Python, but closed in the page. CPython runs signal handlers only at calls and in
+loops. So never put a call or a loop between the assignments that open or close a section.
 """
 
 import functools
@@ -74,7 +73,7 @@ class Beats:
     """The heartbeats and sections of one process. Scripts use the global instance, `here`."""
 
     def __init__(self, on_first_use: Callable[[], object] = lambda: None) -> None:
-        """The function `on_first_use` is called once, before the first heartbeat or section."""
+        """The function `on_first_use` is called once, at the first heartbeat or section."""
         self.words: Words = page.blank()
         self._on_first_use: Callable[[], object] | None = on_first_use
 
@@ -94,7 +93,7 @@ class Beats:
         self._between_beats = Track(self.publisher(page.W_BEAT_COUNT))
         self._outside_sections = Track(self.publisher(page.W_OUTSIDE_COUNT))
         self._last_beat_at = 0
-        # The number of intervals so far. It starts at -1, since the first heartbeat ends none.
+        # The number of intervals so far. It starts at -1, since two heartbeats make one interval.
         self._beat_intervals = -1
         # For speed, `heartbeat` reports an interval to `_between_beats` only if the interval is
         # longer than `_threshold_ns`, or ends after the time `_refresh_at` (in ns). The Track
@@ -113,11 +112,11 @@ class Beats:
         It takes less than a microsecond, and never blocks. Under another launcher it has no effect.
         """
         now = clock()
+        # The page is written first, since a signal handler may raise in the call to `_note_beat`.
         self.words[W_BEAT] = now
         self._beat_intervals += 1
         interval = now - self._last_beat_at
         if interval > self._threshold_ns or now > self._refresh_at:
-            # A signal handler may raise during this call, so the page is written before it.
             self._threshold_ns, self._refresh_at = self._note_beat(
                 self._beat_intervals, interval, now
             )
@@ -183,7 +182,8 @@ class Beats:
 
         Once a rank has used any section, the agent also limits the time that the rank spends
         outside of all sections. That limit is meant only for scripts that open sections themselves.
-        Everstep opens sections too, for example for a checkpoint, and calls this method afterwards.
+        Everstep opens sections too, for example for a checkpoint. It calls this method afterwards,
+        so that its own sections do not turn that limit on.
         """
         for number, row in enumerate(list(self._rows)):
             if row.name in names and not row.is_open:
@@ -204,8 +204,9 @@ class Beats:
     def rebind(self, words: Words) -> None:
         """Switch to the page `words`, and copy the content of the old page into it."""
         with self._lock:
-            # The page has a header, followed by the rows. The new header must keep its magic number
-            # and its owner's pid, which come first, and the words of step_hook.py, which come last.
+            # A page is a header followed by the rows. Both ends of the header are left out of the
+            # copy. The header begins with a magic number and the pid of the page's writer. It ends
+            # with the words that step_hook.py uses, from W_STEP_PIPE on.
             header_between_pid_and_steps = slice(page.W_PID + 1, page.W_STEP_PIPE)
             all_rows = slice(page.HEADER_WORDS, None)
             # The copy overwrites the safety factor that the agent has set, so it is put back.
@@ -260,8 +261,9 @@ class Beats:
     def publisher(self, count_word: int, flags_word: int | None = None) -> Publish:
         """Return a function that writes a Track's count and longest interval into the page.
 
-        They go into the word with the index `count_word`, and the word after it. If `flags_word` is
-        given, the function also sets FLAG_WARM in that word once the Track's warm-up is over.
+        `count_word` and `flags_word` are indexes into the page. The count goes to `count_word`, and
+        the longest interval to `count_word + 1`. If `flags_word` is given, the function sets
+        FLAG_WARM there once the Track's warm-up is over.
         """
 
         def publish(count: int, longest_ns: int, is_warm: bool) -> None:
@@ -276,10 +278,9 @@ class Beats:
     def _note_beat(self, number: int, interval_ns: int, now: int) -> tuple[int, int]:
         """Report an interval between heartbeats. Return the new `_threshold_ns` and `_refresh_at`.
 
-        `number` counts the intervals from 1 on.
+        `number` is how many intervals have ended so far. It is 0 at the first heartbeat.
         """
         if number == 0:
-            # This is the first heartbeat, so there is no interval yet.
             self._run_first_use_hook()
             # The hook may have switched to the agent's page, so the heartbeat is written again.
             self.words[W_BEAT] = now
@@ -327,7 +328,7 @@ class Beats:
             # This is the thread's first unwatched section, so the thread needs an UNWATCHED row.
             # Begin with the dummy row, which the agent ignores, in case no visible row is free.
             thread.unwatched_row_start = page.DUMMY_ROW_START
-            # Other threads leave one visible row free for the main thread, which trains.
+            # The last visible row is reserved for the main thread, which trains.
             rows_max = _VISIBLE_ROWS if thread.number == MAIN_THREAD else _VISIBLE_ROWS - 1
             if (number := self._find_free_row(UNWATCHED, rows_max)) is not None:
                 self._fill_row(UNWATCHED, number, thread)
@@ -423,7 +424,7 @@ def _attach(pid: int) -> str:
     owner = words[page.W_PID]
     has_other_owner = owner not in (0, pid) and os.path.exists(f"/proc/{owner}")
     if has_other_owner:
-        # Another living process writes the page, so this one is its child, and has only inherited
+        # Another living process writes the page. Our process is its child, and has only inherited
         # EVERSTEP_MONITOR. A child's heartbeats do not show that the rank makes progress.
         return ""
     here.rebind(words)

@@ -1,12 +1,15 @@
 """Works out what each failure has cost, in steps and in time.
 
-A failure's *window* lasts from that failure until the next one. Suppose a window lasts 20 s, and
-the job gets 45 batches further in it. Three undisturbed workers that take 1 s for a step would need
-15 s for those batches. So the failure has cost 5 s. The time of an undisturbed step is measured
-around each failure, since a machine's speed drifts.
+A `Commit` is one step of the job. `history.heads` lists the commits in order of time. If the job
+makes three steps and then falls back to its checkpoint of step 1, the heads are 1, 2, 3, 2, 3, ...
 
-A `Commit` is one step of the job. `history.heads` lists, in order of time, each commit that was
-once the job's newest. That includes those which a fall back to a checkpoint has undone.
+Each failure has a *window* of time. The window begins with the last commit before the failure. It
+ends where the next failure's window begins, or at the end of the run.
+
+Suppose that a window lasts 20 s, and that the job advances by 45 batches in that time. Undisturbed,
+3 workers train on 3 batches in a step. At 1 s a step, they would need 15 s for the 45 batches. So
+the failure has cost 5 s. The time of an undisturbed step is measured around each failure, since a
+machine's speed drifts.
 """
 
 import collections
@@ -33,8 +36,8 @@ class Cost:
     window_s: float
     # Committed steps that had to be made again, from a checkpoint.
     steps_lost: int
-    # Steps that a worker on another node than the victim computed, and then threw away. This is the
-    # count of the worker that has the most.
+    # The most steps that any one worker computed and then threw away. Workers on the failed node
+    # are not counted.
     steps_aborted: int
     # The longest time without a new highest step. If the job falls back from step 50 to step 40,
     # the pause lasts from step 50 until step 51.
@@ -48,6 +51,7 @@ def usual_step_s(heads: list[Commit], failures: list[Failure]) -> float:
     """Return the median duration of the steps that no failure overlaps, or 0 if there are none."""
 
     def overlaps_failure(start: float, end: float) -> bool:
+        # A failure lasts from `at` until `whole_at`, when all workers train together again.
         return any(failure.at < end and start < failure.whole_at for failure in failures)
 
     durations = [
@@ -69,26 +73,25 @@ def costs_of(history: History, records: Records) -> list[Cost]:
     workers = usual_contributors(history)
     times = [-math.inf, *(failure.at for failure in failures), math.inf]
     costs = []
-    # `previous_at` is when the previous failure began, and `end` is when the next one begins.
-    for previous_at, failure, end in zip(times, failures, times[2:], strict=False):
-        # A window runs from commit to commit, so that the windows add up to the whole run. It
-        # begins with the last commit before the failure, if there is one.
+    # `previous_at` is when the previous failure began, and `next_at` is when the next one begins.
+    for previous_at, failure, next_at in zip(times, failures, times[2:], strict=False):
         before = [commit for commit in history.heads if commit.at <= failure.at]
-        after = [commit for commit in history.heads if failure.at < commit.at <= end]
+        after = [commit for commit in history.heads if failure.at < commit.at <= next_at]
+        # Neighbouring windows share one commit, which leaves no gap between them.
         window = before[-1:] + after
         if not window:
             continue
         first = window[0]
         last = window[-1]
         window_s = last.at - first.at
-        nearby = [commit for commit in history.heads if previous_at < commit.at <= end]
-        # The time that an undisturbed job needs for one worker's batch.
+        nearby = [commit for commit in history.heads if previous_at < commit.at <= next_at]
+        # The undisturbed job's time per batch. In one step, each worker trains on one batch.
         batch_s = (usual_step_s(nearby, failures) or overall_step_s) / workers
         useful_s = (last.total_batches - first.total_batches) * batch_s
         aborts_by_worker = collections.Counter(
             (abort.node, abort.pid)
             for abort in records.aborts
-            if failure.at < abort.at <= end and abort.node != failure.node
+            if failure.at < abort.at <= next_at and abort.node != failure.node
         )
         cost = Cost(
             kind=failure.kind,
@@ -108,7 +111,7 @@ def costs_of(history: History, records: Records) -> list[Cost]:
 
 
 def steps_lost(heads: list[Commit]) -> int:
-    """Return how many steps were undone. If step 4 follows step 5, those are two: 4 and 5."""
+    """Return how many steps were undone. The heads 3, 4, 5, 4 have lost two: steps 4 and 5."""
     pairs = itertools.pairwise(heads)
     return sum(max(0, before.number + 1 - after.number) for before, after in pairs)
 
