@@ -1,6 +1,6 @@
 """The engine behind one Manager: it joins the job, begins and decides steps, and leaves the job.
 
-    start_step     join the job or recover if necessary, and begin a step with the job's state
+    be_in_step     join the job or recover if necessary, and begin a step with the job's state
     reduce         add a reduction to the step: a bucket of gradients, or a tensor of the script's
     decide         vote, and tell every part of the script what has become of the step
 
@@ -11,8 +11,9 @@ A step *begins* at the first sign of it, such as a draw from the sampler or a fo
 where state is sent to joiners, taken over, or saved. The step is *open* once the script has reduced
 gradients or a tensor of its own in it. An open step ends only with a vote.
 
-An *entrance* is a call at which an iteration of the script's loop begins (entrances.py). Joiners
-should take the state over there. So the *gate* (step_gate.py) holds a step back in two cases:
+An *entrance* is a call at which an iteration of the script's loop begins, such as `start_step`
+(entrances.py). A joiner's script starts at the top of its loop, so the state should be transferred
+at an entrance. The *gate* (step_gate.py) therefore holds a step back in two cases:
 
 - This group has to send or receive the state, and an entrance is about to come. The step is then
   put off until that entrance.
@@ -163,10 +164,9 @@ class Engine:
             raise ConfigError("the Manager has already been started")
         is_placed_by_launcher = all(self._arguments[name] is None for name in PLACE_ARGUMENTS)
         if is_placed_by_launcher and has_lighthouse() and not dist.is_initialized():
-            # The job has a lighthouse, but the agent may have started its workers as one
-            # torch.distributed world, as torchrun does. They then have no replica group id to join
-            # with, so the agent must restart them as groups. The call returns at once if the
-            # workers were not started as one world.
+            # To join, a worker needs a replica group id. It has none if the agent has started all
+            # workers as one torch.distributed world, as torchrun does. In that case this call has
+            # the agent restart the workers as groups. Otherwise the call returns at once.
             start_again_as_groups()
         settings = manager_settings(**self._arguments)
         self._settings = settings
@@ -237,8 +237,8 @@ class Engine:
             )
             try:
                 if has_finished and self._stepper and self._stepper.has_returned_members:
-                    # The returned groups stay in the job until this group has left. So write the
-                    # checkpoint now: if this group dies while it writes, they still hold the state.
+                    # Write the checkpoint before leaving, because the returned groups end once this
+                    # group has left. If this group dies while it writes, they still hold the state.
                     checkpoint.write_before_leaving()
             finally:
                 presence.__exit__(None, error, None)
@@ -261,8 +261,9 @@ class Engine:
     def end_block(self, error: BaseException | None) -> None:
         """Call `end` when the Manager's `with` block ends.
 
-        Raises GroupDrained if the block ends without an error before this group has caught up, so
-        that the rest of the script cannot use its inexact weights.
+        A group that runs along may still have *inexact* weights, which differ from the job's. The
+        script's code after the block must not use those. So if the block ends without an error
+        while the weights are inexact, this raises GroupDrained.
         """
         is_inexact = self._presence is not None and self.stepper.recovery.catch_up.is_inexact
         if is_inexact and error is None:
@@ -335,10 +336,9 @@ class Engine:
 
     def _open_checkpoints(self) -> None:
         if self.live_state.has_checkpointer:
-            # The workers may still be one torch.distributed world, since `start` asks for replica
-            # groups only in a job with a lighthouse. Have the agent restart such workers as groups
-            # before they open the checkpoints. Exception: the call does nothing if the workers
-            # might hold different parts of the model.
+            # `open` below takes this rank's place in its replica group. But in a job without a
+            # lighthouse, the workers may still be one torch.distributed world. So first have the
+            # agent restart such workers as groups, unless they might hold parts of one model.
             self.holdings.ask_for_groups()
         self.live_state.checkpoints.open(*self.group_place())
         self._last_step = self.live_state.checkpoints.newest() or self._last_step
@@ -349,9 +349,12 @@ class Engine:
         self.batches_committed = batches_committed
 
     # ---- a step begins
+    #
+    # `be_in_step` is the method that begins a step. The others here stand for places in the
+    # script's loop, and call `be_in_step` if the step should begin at that place.
 
     def start_step(self) -> None:
-        """Note that the script is at an entrance (entrances.py), and call `be_in_step`."""
+        """Begin a step at an entrance, such as a draw from the sampler."""
         if not self.has_open_step:
             self._gate.entrances.note_entrance()
         self.save_after_epoch()
@@ -371,7 +374,7 @@ class Engine:
         return self.current_step()
 
     def begin_step_for_forward(self) -> None:
-        """Begin the step, because a forward pass with gradients is about to run."""
+        """Begin the step for a forward pass with gradients, unless the gate holds the step back."""
         self._begin_unless_entrance_follows()
         if not self._gate.awaits_entrance:
             self._gate.entrances.note_forward()
@@ -417,8 +420,8 @@ class Engine:
     def be_in_step(self) -> None:
         """Begin a step. If necessary, first join, fetch the state, and enter the quorum.
 
-        If a step has already begun, this only loads the parts that still wait for the job's state.
-        While this group sits out, it begins no step.
+        If a step has already begun, this only loads the job's state into parts that the script has
+        registered late (see `register`). While this group sits out, no step begins.
         """
         self._gate.stop_awaiting_entrance()
         if not self.has_ever_begun:
@@ -432,9 +435,9 @@ class Engine:
         self._gate.step_begins()
         if self.stepper.begin():
             self._main_rank.step_begun(self.presence, self.stepper.current_beginning())
-            # The others may have let this group in while they were in the middle of an iteration.
-            # Its script starts at the top of the loop, and would stay at another place in the loop
-            # than theirs. So this group leaves the quorum again, and enters at a later step.
+            # A joiner's script starts at the top of its loop. If the members have let this group
+            # join in the middle of their iteration, the scripts would stay at different places.
+            # In that case this group leaves the quorum again, and enters at a later step.
             if self._gate.entrances.declines_entry() and self.runs_along_now:
                 self.stepper.along.step_aside(_LET_IN_MID_ITERATION, Setback.LATE)
         self.live_state.load_late()
@@ -463,12 +466,12 @@ class Engine:
     def ends_loop(self, is_over: bool) -> bool:
         """Return whether the script's loop ends here.
 
-        `is_over` says that no steps or batches are left, as far as this group knows. If the group's
-        latest step has committed, its knowledge is up to date. The loop then ends without a word to
-        the other groups, which may have left, or be busy after their loop.
+        `is_over` says that no steps or batches are left, as far as this group knows.
 
-        If that step has not committed, `is_over` may be outdated. This then returns False, so that
-        the caller begins a step, which brings the group up to date.
+        - If the group's latest step has committed, `is_over` is up to date, and is the answer. The
+          other groups are not asked, since they may have left, or be busy after their loop.
+        - Otherwise `is_over` may be outdated, and the answer is False. The caller then begins a
+          step, which brings the group up to date.
         """
         if not is_over or not self._did_last_step_commit:
             return False
@@ -573,8 +576,8 @@ class Engine:
         """End the step: vote, handle any failure, and return the outcome, which all members share.
 
         A non-empty `objection` makes this group vote no, and says why the script skips the update.
-        Unlike after other aborts, the step's samples are then not drawn again. They are recorded
-        as used if the next step commits.
+        An aborted step's samples are normally drawn again. But after an `objection` they count
+        toward the next step instead, and are recorded as used if that step commits.
 
         `turn` names the optimizer whose step it is, as `add_optimizer` has returned it.
         """
@@ -615,10 +618,10 @@ class Engine:
         """
         so_far = self.step_so_far
         has_reduced = so_far.has_script_reduction or so_far.has_gradients
-        # While this group sits out, its reductions are dropped, so no step is ever open. `decide`
-        # must still see each step, in order to find the end of the iteration.
-        has_sat_one_out = self._gate.sits_out and has_reduced
-        if not self.has_open_step and not has_sat_one_out:
+        # While this group sits out, its reductions are dropped, so no step is ever open. Call
+        # `decide` all the same, since the gate counts the steps to find the end of the iteration.
+        has_dropped_reductions = self._gate.sits_out and has_reduced
+        if not self.has_open_step and not has_dropped_reductions:
             return
         if so_far.has_gradients:
             self.decide(objection=SkipReason.SKIPPED.value, turn=ANY_OPTIMIZER)
@@ -629,8 +632,8 @@ class Engine:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
         self._handle_missing_entrance()
         # After a transfer, the received state is kept for parts that the script registers late.
-        # Drop that state now, and raise if it has a part that the script has still not registered.
-        # A group that runs along or sits out gets no error, since it may register the part later.
+        # Drop that state now. It is an error if the script has still not registered all its parts.
+        # Exception: a group that runs along or sits out may register a part later.
         self.live_state.drop_recovered(may_lack_parts=self._gate.sits_out or self.runs_along_now)
         self._gate.step_made(turn)
         # Warn of a loop like `for step in range(1000)`, if this process began after step 0.
@@ -652,14 +655,14 @@ class Engine:
         checkpoints = self.live_state.checkpoints
         self.batches_committed += decision.participants
         self._evaluator.step_committed(decision)
-        # `try_end_epoch` sets this flag, and `save_after_epoch` normally resets it. But after its
-        # epochs a script may train on without a sampler, and may never reach `save_after_epoch`.
+        # Stop postponing checkpoints. Normally `save_after_epoch` has done that already. But a
+        # script that trains on without a sampler after its epochs may never reach that method.
         self.stepper.postpones_checkpoint = False
         if presence.group_size > 1 and self.uneven_passes.may_be_uneven(decision.contributions):
-            # From now on one group may make more passes in a step than another, and so call
-            # `reduce_optional` more often. A group of one rank turns optional reductions off when
-            # it notices such a mismatch (stepper.py). But this group has several ranks, which
-            # could notice the mismatch at different times. So turn optional reductions off now.
+            # Optional reductions work only while all groups make equally many passes in a step,
+            # and from now on the groups may differ. Turn those reductions off in advance, because
+            # this group's ranks could notice a mismatch at different times. A group of one rank
+            # can wait until a mismatch happens (stepper.py).
             self.stepper.makes_optional = False
         is_first_group = self._main_rank.step_committed(presence, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first_group)
@@ -672,10 +675,10 @@ class Engine:
         presence.log_if_back(decision.step, decision.contributions)
 
     def script_differs(self, text: str) -> None:
-        """Raise ConfigError with `text`, since this script does something else than the others.
+        """React to this group's script doing something else than the others. `text` says what.
 
-        A group that runs along leaves the quorum instead. Nothing happens while this group sits out
-        or waits for an entrance.
+        A group that runs along leaves the quorum. A group that sits out or waits for an entrance
+        does nothing. Any other group raises ConfigError.
         """
         if self.runs_along_now:
             self.stepper.along.step_aside(text)
@@ -705,9 +708,8 @@ class Engine:
     def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a script that wraps nothing is about to train a registered module."""
         # `holdings.has_modules` is True if the script has handed a module to a wrapper or DiLoCo.
-        # A limit of this test: in a group of several ranks, `manager.allreduce` and
-        # `manager.evaluate` can make it True as well (holdings.py). After either call, a script
-        # that wraps nothing is treated here like one that wraps a module.
+        # A known limit: in a group of several ranks, `manager.allreduce` and `manager.evaluate` can
+        # also make `has_modules` True. This method then returns False although nothing is wrapped.
         if self._presence is None or self._has_optimizer or self.holdings.has_modules:
             return False
         # torch.distributed.checkpoint steps with a learning rate of 0, only to create the
@@ -949,12 +951,11 @@ class Engine:
         self.holdings.state_replaced()
         self._gate.turns.load_state_dict(state["turns"])
         if self.live_state.is_from_checkpoint:
-            # `first_members` describes a history's first step, and a checkpoint begins a new
-            # history.
+            # A checkpoint begins a new history, so two of the saved values are ignored:
+            # - `first_members` describes the first step of the old history.
+            # - `makes_optional` is False if the groups made different numbers of passes. But the
+            #   script may have been fixed since.
             self.uneven_passes.first_members = []
-            # Unlike a live state, a checkpoint does not set `makes_optional`. The saved value is
-            # False if the groups made different numbers of passes, but the script may have been
-            # fixed since.
         else:
             self.uneven_passes.first_members = state.get("first_members", [])
             self._gate.entrances.load_state_dict(state.get("entrances", {}))

@@ -89,11 +89,12 @@ class Stepper:
         contribution: Callable[[bool], tuple[Contribution, Reduction | None]],
         ends_iteration: Callable[[], bool],
     ) -> None:
-        """`contribution` returns the samples that this rank has drawn, for a header.
+        """`contribution` and `ends_iteration` are callbacks into the Engine.
 
-        Its argument is whether the header belongs to a backward pass. It may also return a
-        reduction that must be made together with the header.
-        `ends_iteration` returns whether the step is the last of an iteration of the script's loop.
+        `contribution(is_of_backward)` is called for each header. It returns the samples that this
+        rank has drawn, and an extra reduction to make together with the header, or None.
+
+        `ends_iteration()` returns whether the step ends an iteration of the script's loop.
         """
         self._presence = presence
         self._replica = presence.replica  # read under `presence.changed`
@@ -104,10 +105,9 @@ class Stepper:
         self.along = RunningAlong(presence, recovery)
         self._voter = Voter(presence, self.along, comparison, recovery.lender, ends_iteration)
         self._unequal_digests = UnequalDigests(presence, self.along, comparison)
-        # A joiner *runs along* if it follows the steps while it still copies the state. It is then
-        # a *partial* member, and `along.is_partial` is True. This flag says only whether this
-        # process supports running along, as a joiner and beside one. The Engine sets the flag
-        # before the first step.
+        # Whether this process supports *running along*: a joiner follows the steps while it still
+        # copies the state, and is a *partial* member meanwhile. The Engine sets this flag before
+        # the first step. To learn whether this group runs along right now, use `along.is_partial`.
         self.runs_along = False
 
         # These belong to the current attempt. `_begun` is None between two attempts.
@@ -139,7 +139,7 @@ class Stepper:
     def is_open(self) -> bool:
         """Whether the attempt has reduced something, and so needs a vote.
 
-        Optional reductions do not count. After any other reduction, the attempt has a header.
+        Optional reductions do not count. Only they come without a header, so this looks for one.
         """
         return self._begun is not None and bool(self._attempt.headers)
 
@@ -175,15 +175,15 @@ class Stepper:
             return False
         replica = self._replica
         if self._presence.group_size > 1 and not replica.lighthouse:
-            # A group of several ranks without a lighthouse saves early, to avoid a hang. Its ranks
-            # may hear of a request to leave at different times. A rank that has heard raises
-            # GroupDrained below. A rank that has not heard goes on to the usual save, and may wait
-            # there for the first rank, since `state_dict()` may be a collective.
+            # A save may need all ranks of the group, since `state_dict()` may be a collective. But
+            # without a lighthouse, the ranks may learn at different times that the group has left.
+            # One rank could raise GroupDrained below, while another waits for it in a save. To
+            # avoid that hang, all ranks save here, before any of them can raise.
             self._save_if_due()
         with self._presence.changed:
             # Begin no attempt in these two cases:
-            # - `is_leave_requested`: this process was asked to leave. Only a group of one rank
-            #   without a lighthouse sets this flag.
+            # - `is_leave_requested`: a group of one rank without a lighthouse was asked to leave.
+            #   Any other group passes such a request to its machine, which later sets `has_left`.
             # - `has_left`: the group has left the job. Exception: a follower still begins an
             #   attempt that its leader has begun.
             if self._presence.is_leave_requested or (
@@ -193,7 +193,7 @@ class Stepper:
         if not self.has_ever_begun:
             self._prepare_to_join()
         self._save_if_due()
-        # The machine asks for Reduce only once this rank is settled.
+        # Make moves until this rank is settled. The machine shows that by asking for Reduce.
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
         self._begun = self._presence.begin_attempt()
         self.along.step_begun(self._begun)
@@ -221,8 +221,9 @@ class Stepper:
         `manager.evaluate` calls this. After such a failure, the other members may be blocked in the
         current attempt until this member has built the new process group.
 
-        Between two attempts nobody is blocked, and this does nothing. It must not begin an attempt,
-        which may save or lend the state: the script may have swapped in other weights to evaluate.
+        Between two attempts nobody is blocked, and this does nothing. In particular it begins no
+        attempt. The script may have swapped in other weights to evaluate, and `begin` could save
+        those weights or lend them to a joiner.
         """
         if self._begun is not None:
             self._drive(lambda move: isinstance(move, Reduce))
@@ -370,9 +371,8 @@ class Stepper:
         """Return what to do next, or None if the script may go on. Call this under the lock."""
         move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
         self._timekeeper.book(move)
-        # All ranks of the group must make two of the moves even if the attempt is decided or the
-        # group has left: _HandOver, and Apply, which loads a fetched state. These two therefore
-        # come before the checks that may end the loop.
+        # _HandOver and Apply (which loads a fetched state) come first. Every rank of the group must
+        # make these moves, even if the attempt is decided or the group has left.
         units_due = self._units_to_hand_over()
         if units_due > self._journal.given:
             return _HandOver(units_due)
@@ -411,7 +411,8 @@ class Stepper:
                 self._presence.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
             case Return():
-                # This group has stepped aside. Now its script begins a step, so it may join again.
+                # Earlier, this group left the quorum while it ran along. Now its script begins a
+                # step, so the group may join again.
                 self._presence.feed(Returned())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
@@ -429,11 +430,13 @@ class Stepper:
         try:
             run(quorum)
         except StepInterrupted as error:
+            # This block always ends in an exception. If that is a StepInterrupted,
+            # `reporting_failure` catches it and passes it to the machine.
             with self._presence.reporting_failure(quorum.id):
                 if isinstance(error, OperationsDiffer):
-                    # The members have issued different operations. If an optional reduction is the
-                    # cause, `_give_up_optional` may turn those reductions off, and then raises.
-                    # Only groups of one rank try that, since several ranks could learn of the
+                    # The members have issued different operations. Turning optional reductions off
+                    # may solve that, and `_give_up_optional` raises StepInterrupted if it does so.
+                    # Only groups of one rank try this, since several ranks could learn of the
                     # mismatch at different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
@@ -441,8 +444,6 @@ class Stepper:
                     blame_odd_script(
                         self._presence, self.along, self._comparison, quorum, str(error)
                     )
-                # `reporting_failure` catches the error, and passes it to the machine. It does the
-                # same if `_give_up_optional` or `blame_odd_script` raises StepInterrupted.
                 raise
 
     def _give_up_optional(self, quorum: Quorum) -> None:
@@ -496,6 +497,7 @@ class Stepper:
         self._timekeeper.mark(Activity.COMPUTING)
 
     def _issue_among_whole_members(self, quorum: Quorum) -> None:
+        """Issue the pending reductions among all members except the partial ones."""
         group, whole_quorum = self.along.without_partial_members(quorum)
         self._journal.issue_pending(group, whole_quorum)
 
@@ -510,7 +512,7 @@ class Stepper:
             # members' weights. Compute the digest now, while the others' data are on their way.
             self._attempt.weights = self._attempt.weights or self._voter.weights_digest(self._begun)
         self._journal.wait_next()
-        # The unit just reduced is the first that the script lacks, so its index is `given`.
+        # The script has `given` units so far, so the unit just reduced has the index `given`.
         self._presence.feed(UnitReduced(quorum.id, unit=self._journal.given))
         with self._presence.changed:
             units_due = self._units_to_hand_over()
@@ -553,6 +555,7 @@ class Stepper:
             is_asked=is_state_requested,
             has_returned_members=any(member.has_returned for member in members),
         )
+        # In a group of several ranks, every rank takes the leader's outcome.
         outcome = self._presence.agree_on_outcome(own_outcome)
         self.has_returned_members = outcome.has_returned_members
         self.along.step_ended(outcome)
