@@ -103,9 +103,8 @@ class UnevenPasses:
         # Whether passes are announced. All members agree on this, since it changes only when a step
         # commits, and joiners take it over with the state.
         self.are_announced = False
-        # Two numbers: how many members the history's first step had, and their highest incarnation.
-        # An *incarnation* is the number of a group's start, and later starts get higher numbers.
-        # Only `may_be_uneven` needs the two numbers. Joiners take them over with the state.
+        # A fingerprint of the members that made the history's first step (see `may_be_uneven`). It
+        # is empty until that method sets it. Joiners take it over with the state.
         self.first_members: list[int] = []
         self._step = _Step()
 
@@ -113,8 +112,8 @@ class UnevenPasses:
         """Return whether the groups may make different numbers of passes from now on.
 
         A wrapped module may broadcast its buffers before each forward pass, which works only while
-        all groups make equally many passes. In a group of several ranks, the Engine calls this
-        method after every commit, with the step's members. On True it turns the broadcast off.
+        all groups make equally many passes. So the Engine turns the broadcast off when this method
+        returns True. It asks after every commit, but only in a group of several ranks.
 
         The answer is True if both of these hold:
 
@@ -122,17 +121,18 @@ class UnevenPasses:
         - A group has come or gone since the history's first step, so the groups may no longer
           count their batches alike.
 
-        The call after the history's first step sets `first_members`, and later calls compare with
-        it. Every member holds the same `first_members`, and so gets the same answer.
+        `members` are those that made the committed step. All of them get the same answer.
         """
-        # These two numbers show whether a group has come or gone. A group that leaves lowers the
-        # count of members. A group that starts later raises the highest incarnation.
-        count_and_newest = [
+        # The fingerprint of the members is their count and their highest *incarnation*, which is
+        # the serial number of a group's start. A group that leaves lowers the count. A group that
+        # starts later brings a higher incarnation.
+        fingerprint = [
             len(members),
             max((member.incarnation for member in members), default=0),
         ]
-        self.first_members = self.first_members or count_and_newest
-        return self.are_announced and count_and_newest != self.first_members
+        # Keep the fingerprint of the history's first step, and compare later ones with it.
+        self.first_members = self.first_members or fingerprint
+        return self.are_announced and fingerprint != self.first_members
 
     def pass_begins(self, module: Passes) -> None:
         """Announce the pass before its first bucket is reduced."""
@@ -158,9 +158,9 @@ class UnevenPasses:
         for module in modules:
             module.end_open_pass()
         step.is_closed = True
-        # In the end, all take the gradients of the members with the most passes. `holds_state` is
-        # False in a joiner that still copies the job's state. Its gradients are useless, so it
-        # reports -1 passes to keep them from being taken.
+        # In the end, all take the gradients of the members with the most passes. A joiner that
+        # still copies the job's state (`holds_state` is False) has useless gradients. It reports
+        # -1 passes, so that it never has the most.
         own_passes = step.own_passes if holds_state else -1
         while True:
             numbers = self._announcement(own_passes)

@@ -160,8 +160,10 @@ class Agent:
                 now = time.monotonic()
                 self._poll_groups()
                 if isinstance(event, Closed) and self._has_world_closed_to_regroup():
+                    # A script has asked for replica groups, and the lighthouse has answered by
+                    # closing the world's rendezvous. The workers must stop now. The machine lets
+                    # them run on after a Closed without an exit code, so give the event a code.
                     self._is_stopping_to_regroup = True
-                    # The machine stops the workers only if Closed has an exit code.
                     event = Closed.with_code(event.group, CODE_OK, event.reason)
                 if isinstance(event, Failure):
                     self._final_report.note_failure(event)
@@ -184,8 +186,8 @@ class Agent:
     def _start(self) -> None:
         settings = self.settings
         groups = settings.replica_groups or (WORLD,)
-        # Test the TCPStore's port now, so that a port conflict is reported at once. With
-        # `hosts_only_if_free`, another agent on this machine may legitimately hold that port.
+        # Test the TCPStore's port now, so that a port conflict is reported at once. Skip the test
+        # if several agents may run on this machine (`hosts_only_if_free`): one may hold the port.
         if settings.meeting.store and not settings.meeting.hosts_only_if_free:
             self.stores.listen(WORLD, *settings.meeting.store).close()
         config = RestartConfig(
@@ -236,9 +238,9 @@ class Agent:
     def _poll_groups(self) -> None:
         """Poll for the things that send no event.
 
-        In a plain world, that is a script's request for replica groups. Under `--replica-groups
-        auto`, it is the end of the job, and a change of this node's *seat*: the group number that
-        the lighthouse has given it.
+        - In a plain world: a script's request for replica groups.
+        - Under `--replica-groups auto`: the end of the job, and a change of this node's *seat*,
+          which is the group number that the lighthouse has given the node.
         """
         if WORLD in self._rendezvous and agent_notes.wants_groups(self.scratch):
             self._rendezvous[WORLD].regroup()
@@ -252,8 +254,8 @@ class Agent:
                 # would find nobody to join, and begin a new job.
                 self._job_ended_during_start = True
                 if closed.is_stopped:
-                    # The operator has stopped the job. That order does not reach a group whose link
-                    # was not open yet, so it is repeated here.
+                    # The operator has stopped the job. If the group's link was not open yet, the
+                    # lighthouse's order to end has not arrived. So make the same request here.
                     self._queue.put(EndRequested(group, closed.reason))
                 else:
                     why = "the other nodes have finished the job while this one was starting"
@@ -270,7 +272,7 @@ class Agent:
     def _move(self, old: str, new: str) -> None:
         """Move this node from replica group `old` to `new`, if it waits for a round of `old`."""
         if new in self._rendezvous:
-            # This node is in both groups, so it cannot move. It joins `old` again, on a fresh link.
+            # This node already runs ranks of `new`. It stays in `old`, and rejoins on a fresh link.
             new = old
         actions = self._machine.move(old, new)
         if not actions:
@@ -313,7 +315,7 @@ class Agent:
             return
         if incident.others_train:
             self._queue.put(JobGoesOn())
-        # Unless `ends_with` is 0, the job ends, and every node exits with that code.
+        # If the failure ends the job, `ends_with` is the exit code for every node. Else it is 0.
         if incident.ends_with:
             for group in self._rendezvous:
                 self._queue.put(Closed.with_code(group, incident.ends_with, incident.text))

@@ -183,9 +183,9 @@ class Orders:
             self.book.is_stopped = True
         state_holders = {*members, *_strangers(status)}
         for name in self.book.groups():
-            # A *plain script* has no Manager, so it will not end by itself. Agents report a "step"
-            # only for plain scripts, which is how to recognise one. A job without replica groups
-            # also counts as a plain script.
+            # A *plain script* has no Manager, so it will not end by itself. Agents count the steps
+            # of plain scripts only, so a group whose agents report a "step" runs one. A job without
+            # replica groups (an empty `name`) also counts as a plain script.
             is_plain_script = status["agents"]["groups"][name]["step"] is not None or not name
             # A job that has already ended has no members. Its former members may still be writing
             # the final checkpoint, and must be allowed to finish.
@@ -205,10 +205,9 @@ class Orders:
         script never notices that the job is over, and its agent would wait for it forever.
         """
         self._cancel_timers()
-        # The job may have ended because its members were stopped or drained. All processes should
-        # then be gone within `grace_s` of that request, say within 20 s. Before the members leave,
-        # they wait for a hanging group for up to PATIENT_SHARE of that time, which is 16 s. So only
-        # 4 s may be left now, and the timer fires after half of them.
+        # After a request to stop or drain, all processes should be gone within `grace_s`. The
+        # members may have spent most of that time (PATIENT_SHARE) waiting for the hanging group
+        # before they left. The timer fires halfway through the remaining time.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
             grace_left_s / 2, self._end_outsiders, get_status

@@ -128,7 +128,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
         # The loop's epoch. `batches()` ends when this epoch does.
         self._loop_epoch = 0
-        # The argument of `epochs()` during that loop, EPOCHS_MAX in an endless loop, and else 0.
+        # How many epochs the script runs: `count` while it iterates over `epochs(count)`, and
+        # EPOCHS_MAX while it iterates with `endless=True`. At other times it is 0, for "unknown".
         self._epoch_count = 0
         self._is_endless = False
         # True while the loader is read through `batches()` or `steps()`.
@@ -160,8 +161,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             while epoch < count:
                 self._loop_epoch = epoch
                 yield epoch
-                # If this group has rejoined the job during the `yield`, `load_state_dict` may have
-                # raised `_loop_epoch`.
+                # Count on from `_loop_epoch`, which may be ahead of `epoch` by now: if this group
+                # rejoins the job during the `yield`, `load_state_dict` moves it to the job's epoch.
                 epoch = self._loop_epoch + 1
                 # After the last epoch no step is begun, since the others may have left the job.
                 if epoch < count:
@@ -268,10 +269,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _accept_batch(self) -> bool:
         """Return whether the script gets the batch that the loader has just delivered."""
         if not self._engine.samples.have_drawn:
-            # This is a step's first batch, from any sampler or loader. Since the previous step, the
-            # script may have reduced a tensor of its own, such as a loss for its log. Such a
-            # reduction opens a step. Abort that step, so that the batch begins a new one. No
-            # samples are lost, and the script keeps the reduction's result.
+            # No sampler or loader has drawn a batch since the previous step, so this batch should
+            # begin a new step. But a step is open already if the script has meanwhile reduced a
+            # tensor of its own, such as a loss for its log. Abort the open step, if there is one.
+            # No samples are lost, and the script keeps the reduction's result.
             self._engine.skip_open_step()
         is_epoch_over = self._try_end_epoch()
         if not is_epoch_over:
@@ -430,8 +431,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 self._warn_if_groups_are_absent(decision.contributions)
             self._progress.commit(block_numbers, decision.contributions, share)
         elif self._progress.may_be_last_step(self._epoch_count):
-            # The job's final step may have aborted. Its retry must deal all blocks to living
-            # members, because `check` refuses a final step that lacks blocks.
+            # The step has aborted, and it may be the job's final step. Its retry must deal all
+            # blocks to living members, because `check` refuses a final step that lacks blocks.
             #
             # `contributors` reserves a slot for each member of the most recent committed step, even
             # for one that has died since. Drop these reservations. Every member sees the abort and

@@ -15,8 +15,7 @@ is the branch of the current quorum. A group is *missed* if the job waits for it
 hold state.
 
 A Hello names the newest quorum that its process has heard of (`hello.report.newest`). The Hello
-brings *news* if the record lacks that quorum, and the lighthouse has not yet seen so high an id. A
-quorum from another record is always news.
+brings *news* if that quorum is missing from the record (`_brings_news` has the exact rule).
 """
 
 from everstep.core.branches import Branch
@@ -33,9 +32,10 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
     Suppose that the record ends with quorum 5, and the process is in quorum 7, which descends from
     5. Then the record is an old copy, and the result is True.
 
-    The exception is a process that connects late, when the lighthouse has already replaced quorum 5
-    by a new quorum. Quorum 7 does not descend from the new quorum, so the result is False. The job
-    then has two training states, and the operator chooses between them (rivals.py).
+    The exception is a process that connects too late. Suppose that other processes connect first,
+    and the lighthouse lets them train on from quorum 5, in a new quorum. Only then does the process
+    of quorum 7 connect. Its quorum does not descend from the new one, so the result is False. The
+    job now has two training states, and the operator chooses between them (rivals.py).
     """
     served = state.served
     if served is None or hello.lighthouse != state.lighthouse:
@@ -47,7 +47,7 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
         and branch.continues(served)
         and not state.has_issued(hello.lighthouse, branch.newest)
     )
-    # Even a process without state may have heard of a later quorum.
+    # Even a process without weights may have heard of a later quorum.
     return has_later_state or _knows_later_quorum(state, hello, served)
 
 
@@ -66,7 +66,7 @@ def _knows_later_quorum(state: JobState, hello: Hello, served: Branch) -> bool:
 def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
     """Forget the quorums of a record that this Hello has proved to be outdated.
 
-    Their members count as missed, since each of them may hold a later state.
+    The members of those quorums count as missed, since each of them may hold later weights.
     """
     served = state.served
     why = f"{hello.report.member} knows quorum {hello.report.newest}, which the journal never had"
@@ -79,22 +79,28 @@ def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
 
 
 def _brings_news(state: JobState, hello: Hello) -> bool:
-    """Return whether the newest quorum that the process has heard of is news to the lighthouse."""
+    """Return whether the newest quorum that the process has heard of is news to the lighthouse.
+
+    A quorum from another record is always news. A quorum from this record is news if the record
+    lacks it, and its id is above `state.highest_id_seen`.
+    """
     newest = hello.report.newest
     if newest is None or state.has_issued(hello.lighthouse, newest):
         return False
     is_from_other_record = hello.lighthouse != state.lighthouse
     # `highest_id_seen` is the highest quorum id of this record that the lighthouse has read, in the
-    # journal or in an earlier Hello. Because of this comparison, a repeated Hello is no news.
+    # journal or in an earlier Hello. The comparison keeps a repeated Hello from being news again.
     return is_from_other_record or newest > state.highest_id_seen
 
 
 def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
     """Mark the peers of a process as missed, if its Hello brings news of a quorum.
 
-    This is called only for a process without weights. `hello.peers` names members of that
-    quorum, and those may still hold weights. Nobody is marked if the operator has given the job's
-    weights up, or if a connected member holds the current quorum's weights (`has_holder`).
+    This is called only for a process without weights. `hello.peers` names some members of the
+    newest quorum that the process has heard of. Those members may still hold weights.
+
+    Nobody is marked if the operator has given the job's weights up, or if a connected member holds
+    the current quorum's weights (`has_holder`).
     """
     if not _brings_news(state, hello) or state.is_state_given_up or state.has_holder():
         return []

@@ -61,7 +61,11 @@ def leaves(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, object]
 def _is_flattened(items: Sequence[object]) -> bool:
     """Return whether `leaves` descends into this list or tuple.
 
-    `[{"lr": 1}]` and `(1, [tensor])` are flattened, while `[1, 2]` and `({"lr": 1},)` are leaves.
+    A tuple is flattened only if it contains a tensor, at any depth. So `(1, [tensor])` is
+    flattened, and `({"lr": 1},)` stays whole.
+
+    A list is flattened if one of its items is a tensor, a mapping, or a list or tuple that `leaves`
+    splits up. So `[{"lr": 1}]` is flattened, and `[1, 2]` stays whole.
     """
     if isinstance(items, tuple):
         return any(_has_tensor_at_any_depth(item) for item in items)

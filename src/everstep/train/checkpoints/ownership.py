@@ -62,8 +62,8 @@ class Ownership:
         self.fallback_subfolder = f"job-{history}"
         self._storage = storage
         self._is_first_rank = is_first_rank
-        # This process has written this history's claim, or has seen it in `current_subfolder`. The
-        # flag stays True even if the claim's file is deleted.
+        # Whether this process knows that its history has claimed the folder: it has written the
+        # claim's file itself, or has found the file there. This stays True if the file is deleted.
         self._has_claimed = False
         # Another history has taken the folder over, so this one saves into `fallback_subfolder`.
         # It never goes back to the folder itself.
@@ -113,7 +113,7 @@ class Ownership:
             self._warn_displaced(owner)
             return self.fallback_subfolder
         if self._is_first_rank and (owner is None or not has_ever_claimed):
-            # A history claims its folder when it begins, but this folder has no such claim.
+            # This history's claim is missing, although a history claims its folder when it begins.
             # Perhaps somebody has emptied the folder, writing the claim has failed, or the group
             # that wrote the claim was given a different folder.
             self.claim()
