@@ -247,8 +247,8 @@ def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int |
             "of them"
         )
     # A script without replica groups may expect the workers' store at `--master-port`, as under
-    # torchrun. So if that option is given, node 0 opens the store on that port. With several nodes
-    # this also needs `--master-addr`, whose default is a loopback address.
+    # torchrun. So if that option is given with the static backend, node 0 opens the store on that
+    # port. With several nodes this also needs `--master-addr`, whose default is a loopback address.
     is_only_node = options.max_nodes == 1
     can_host_store = is_only_node or (node_rank == 0 and options.is_given("master_addr"))
     has_store_port = backend == "static" and options.is_given("master_port")

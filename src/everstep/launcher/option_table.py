@@ -165,8 +165,9 @@ class EverstepOptions:
         default="0",
     )
     # Without this option, --restart-on-hang tells a hang from long work, such as a validation.
-    # Ranks "stand still" when their stacks do not change and they do no I/O. They then get only a
-    # minute. Ranks that are busy but make no step get 30 minutes (core/hangs/stalls.py).
+    # Ranks "stand still" when their stacks do not change and they do no I/O. If all do, they get a
+    # minute, or longer if the script has paused for long before. Ranks get 30 minutes if they are
+    # busy but make no step, or if they have made only a few steps so far (core/hangs/stalls.py).
     hang_timeout: float | None = option(
         LIMIT,
         "The time without an optimizer step after which --restart-on-hang acts.",
