@@ -221,7 +221,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # Cut the group, unless an earlier `cut` has already started the linger timer.
         if self._sockets.linger_timer is None:
             self.cut(is_idle=not self._pending)
-        # Wait for the operations. `self.drain` would shorten the wait to GIVE_UP_AFTER_S, so this
+        # Wait for the operations. `self.drain` would give up GIVE_UP_AFTER_S after the cut, so this
         # calls the base class's method.
         super().drain(time.monotonic() + TAKE_DOWN_TIMEOUT_S)
         with self._cut_lock:

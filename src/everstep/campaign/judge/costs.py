@@ -1,7 +1,8 @@
 """Works out what each failure has cost, in steps and in time.
 
-A `Commit` is one step of the job. `history.heads` lists the commits in order of time. If the job
-makes three steps and then falls back to its checkpoint of step 1, the heads are 1, 2, 3, 2, 3, ...
+A `Commit` is one step of the job. `history.heads` lists the commits that the job went on with, in
+order of time. If the job makes three steps and then falls back to its checkpoint of step 1, the
+heads are 1, 2, 3, 2, 3, ...
 
 Each failure has a *window* of time. The window begins with the last commit before the failure. It
 ends where the next failure's window begins, or at the end of the run.

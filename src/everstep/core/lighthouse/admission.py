@@ -133,7 +133,7 @@ class Admission:
                 "replica groups: lower --min-replicas or raise NUM_REPLICA_GROUPS"
             )
             return Refused(RefusalCode.BAD_CONFIG, detail)
-        # Only a process without training state can come too late, and only after the job's end.
+        # Nobody is too late before the job's end. `Strangers.judge` handles a process with state.
         if not state.ended or report.has_state:
             return None
         # The job has ended. If joiners wait already, a new run is starting, and this process
