@@ -578,6 +578,7 @@ class Engine:
         A non-empty `objection` makes this group vote no, and says why the script skips the update.
         An aborted step's samples are normally drawn again. But after an `objection` they count
         toward the next step instead, and are recorded as used if that step commits.
+        Exception: if this group is left out, the step is handled like any other aborted step.
 
         `turn` names the optimizer whose step it is, as `add_optimizer` has returned it.
         """
