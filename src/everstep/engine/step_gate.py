@@ -40,8 +40,8 @@ class StepGate:
         self._top_of_loop: tuple[CodeType, int] | None = None
         # The latest vote has admitted joiners, who wait for the next step to begin.
         self._are_joiners_waiting = False
-        # The result of the latest step says that this group is left out. A group that finds out
-        # between two votes does not set this flag.
+        # The result of the latest step says that this group is left out. If the group finds out
+        # between two votes, this flag does not show that until the next step has a result.
         self._was_left_out = False
         # A forward pass or `zero_grad()` would have begun the step, but that was put off until the
         # script's next entrance.

@@ -139,7 +139,8 @@ class Stepper:
     def is_open(self) -> bool:
         """Whether the attempt has reduced something, and so needs a vote.
 
-        Optional reductions do not count. Only they come without a header, so this looks for one.
+        Optional reductions do not count. The first of the other reductions adds a header to the
+        attempt, so this looks for one.
         """
         return self._begun is not None and bool(self._attempt.headers)
 
@@ -411,8 +412,8 @@ class Stepper:
                 self._presence.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
             case Return():
-                # Earlier, this group left the quorum while it ran along. Now its script begins a
-                # step, so the group may join again.
+                # Earlier, this group stepped aside as a joiner, or left the quorum while it ran
+                # along. Now its script begins a step, so the group may join again.
                 self._presence.feed(Returned())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
