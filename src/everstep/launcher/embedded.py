@@ -215,7 +215,8 @@ def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str
     connected yet, and `url_for_workers` cannot know this machine's address.
 
     That matters only if the host name in `url` resolves to loopback here. This function then waits
-    for the first connection from another node, for at most FIRST_CONTACT_TIMEOUT_S.
+    for the first connection from another node, for at most FIRST_CONTACT_TIMEOUT_S. It does not
+    wait if the address is known already, or if all groups run on this node.
     """
     host = urlsplit(url).hostname or ""
     # `is_loopback` looks only at how the host is written: True for "127.0.0.1", False for "node0".
