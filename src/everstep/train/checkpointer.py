@@ -354,7 +354,7 @@ class Checkpointer(Checkpoints):
     def _begin_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
         assert self._step_to_save is not None
         assert self._writer is not None
-        # The job may end while a periodic save still runs. The job's last save then gets the
+        # The previous save may still run, for example when the job ends. The new save then gets the
         # running save as `previous`, and waits for it.
         previous = self._latest_save
         if previous is not None and previous.is_over:

@@ -243,7 +243,7 @@ class RankBlocks:
             slots=self._slots,
             draws=len(self.used),
             batch_size=self._progress.batch_size,
-            # Only `sampler.steps()` sets `batches_handed_out`. In `sampler.batches()` it stays 0.
+            # `sampler.steps()` sets `batches_handed_out`. In `sampler.batches()` it stays 0.
             weight=max(1, self._engine.step_so_far.batches_handed_out),
         )
 

@@ -62,8 +62,8 @@ class Ownership:
         self.fallback_subfolder = f"job-{history}"
         self._storage = storage
         self._is_first_rank = is_first_rank
-        # Whether this process knows that its history has claimed the folder: it has written the
-        # claim's file itself, or has found the file there. This stays True if the file is deleted.
+        # Whether this process has written its history's claim, or `current_subfolder` has found the
+        # claim in the folder. This stays True if the claim's file is deleted.
         self._has_claimed = False
         # Another history has taken the folder over, so this one saves into `fallback_subfolder`.
         # It never goes back to the folder itself.
