@@ -89,11 +89,12 @@ class Stepper:
         contribution: Callable[[bool], tuple[Contribution, Reduction | None]],
         ends_iteration: Callable[[], bool],
     ) -> None:
-        """`contribution` returns the samples that this rank has drawn, for a header.
+        """`contribution` and `ends_iteration` are callbacks into the Engine.
 
-        Its argument is whether the header belongs to a backward pass. It may also return a
-        reduction that must be made together with the header.
-        `ends_iteration` returns whether the step is the last of an iteration of the script's loop.
+        `contribution(is_of_backward)` is called for each header. It returns the samples that this
+        rank has drawn, and an extra reduction to make together with the header, or None.
+
+        `ends_iteration()` returns whether the step ends an iteration of the script's loop.
         """
         self._presence = presence
         self._replica = presence.replica  # read under `presence.changed`
@@ -104,8 +105,9 @@ class Stepper:
         self.along = RunningAlong(presence, recovery)
         self._voter = Voter(presence, self.along, comparison, recovery.lender, ends_iteration)
         self._unequal_digests = UnequalDigests(presence, self.along, comparison)
-        # Whether this process can run along, and let others do so. The Engine sets this before the
-        # first step. `along.is_partial` says whether it does run along right now.
+        # Whether this process supports *running along*: a joiner follows the steps while it still
+        # copies the state, and is a *partial* member meanwhile. The Engine sets this flag before
+        # the first step. To learn whether this group runs along right now, use `along.is_partial`.
         self.runs_along = False
 
         # These belong to the current attempt. `_begun` is None between two attempts.
@@ -137,7 +139,8 @@ class Stepper:
     def is_open(self) -> bool:
         """Whether the attempt has reduced something, and so needs a vote.
 
-        Optional reductions do not count. After any other reduction, the attempt has a header.
+        Optional reductions do not count. The first of the other reductions adds a header to the
+        attempt, so this looks for one.
         """
         return self._begun is not None and bool(self._attempt.headers)
 
@@ -173,16 +176,17 @@ class Stepper:
             return False
         replica = self._replica
         if self._presence.group_size > 1 and not replica.lighthouse:
-            # Saving a checkpoint may need all ranks, since `state_dict()` may be a collective.
-            # Without a lighthouse, the ranks may hear of a request to leave at different times. One
-            # rank could then raise GroupDrained below, while another waits for it in the save.
-            # To prevent that, such a group saves here, ahead of the usual save further down.
+            # A save may need all ranks of the group, since `state_dict()` may be a collective. But
+            # without a lighthouse, the ranks may learn at different times that the group has left.
+            # One rank could raise GroupDrained below, while another waits for it in a save. To
+            # avoid that hang, all ranks save here, before any of them can raise.
             self._save_if_due()
         with self._presence.changed:
             # Begin no attempt in these two cases:
-            # - This process trains alone, without a lighthouse, and was asked to leave.
-            # - The group has left the job. Exception: a follower still begins an attempt that its
-            #   leader has begun.
+            # - `is_leave_requested`: a group of one rank without a lighthouse was asked to leave.
+            #   Any other group passes such a request to its machine, which later sets `has_left`.
+            # - `has_left`: the group has left the job. Exception: a follower still begins an
+            #   attempt that its leader has begun.
             if self._presence.is_leave_requested or (
                 replica.has_left and not replica.has_leader_begun
             ):
@@ -190,7 +194,7 @@ class Stepper:
         if not self.has_ever_begun:
             self._prepare_to_join()
         self._save_if_due()
-        # The machine asks for Reduce only once this rank is settled.
+        # Make moves until this rank is settled. The machine shows that by asking for Reduce.
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
         self._begun = self._presence.begin_attempt()
         self.along.step_begun(self._begun)
@@ -218,8 +222,9 @@ class Stepper:
         `manager.evaluate` calls this. After such a failure, the other members may be blocked in the
         current attempt until this member has built the new process group.
 
-        Between two attempts nobody is blocked, and this does nothing. It must not begin an attempt,
-        which may save or lend the state: the script may have swapped in other weights to evaluate.
+        Between two attempts nobody is blocked, and this does nothing. In particular it begins no
+        attempt. The script may have swapped in other weights to evaluate, and `begin` could save
+        those weights or lend them to a joiner.
         """
         if self._begun is not None:
             self._drive(lambda move: isinstance(move, Reduce))
@@ -275,8 +280,10 @@ class Stepper:
         at this point, all members skip the optional reduction.
         """
         self.begin()
+        # `close` ends the current unit, since an optional reduction is a unit of its own.
         self._journal.close(is_awaited=False)
         self._journal.append_optional(reduction)
+        # `is_given` is True once the script has been given every result.
         self._drive(lambda _: self._journal.is_given)
 
     def end_unit(self, *, is_awaited: bool) -> None:
@@ -365,8 +372,8 @@ class Stepper:
         """Return what to do next, or None if the script may go on. Call this under the lock."""
         move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
         self._timekeeper.book(move)
-        # _HandOver and Apply come before the checks below, which may end the loop. All ranks of the
-        # group must make these two moves, even if the attempt is decided or the group has left.
+        # _HandOver and Apply (which loads a fetched state) come first. Every rank of the group must
+        # make these moves, even if the attempt is decided or the group has left.
         units_due = self._units_to_hand_over()
         if units_due > self._journal.given:
             return _HandOver(units_due)
@@ -405,7 +412,8 @@ class Stepper:
                 self._presence.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
             case Return():
-                # This group has stepped aside. Now its script begins a step, so it may join again.
+                # Earlier, this group stepped aside as a joiner, or left the quorum while it ran
+                # along. Now its script begins a step, so the group may join again.
                 self._presence.feed(Returned())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
@@ -423,11 +431,13 @@ class Stepper:
         try:
             run(quorum)
         except StepInterrupted as error:
+            # This block always ends in an exception. If that is a StepInterrupted,
+            # `reporting_failure` catches it and passes it to the machine.
             with self._presence.reporting_failure(quorum.id):
                 if isinstance(error, OperationsDiffer):
-                    # The members have issued different operations. If an optional reduction is the
-                    # cause, `_give_up_optional` may turn those reductions off, and then raises.
-                    # Only groups of one rank try that, since several ranks could learn of the
+                    # The members have issued different operations. Turning optional reductions off
+                    # may solve that, and `_give_up_optional` raises StepInterrupted if it does so.
+                    # Only groups of one rank try this, since several ranks could learn of the
                     # mismatch at different times.
                     if self._presence.group_size == 1:
                         self._give_up_optional(quorum)
@@ -435,8 +445,6 @@ class Stepper:
                     blame_odd_script(
                         self._presence, self.along, self._comparison, quorum, str(error)
                     )
-                # `reporting_failure` catches the error, and passes it to the machine. It does the
-                # same if `_give_up_optional` or `blame_odd_script` raises StepInterrupted.
                 raise
 
     def _give_up_optional(self, quorum: Quorum) -> None:
@@ -490,6 +498,7 @@ class Stepper:
         self._timekeeper.mark(Activity.COMPUTING)
 
     def _issue_among_whole_members(self, quorum: Quorum) -> None:
+        """Issue the pending reductions among all members except the partial ones."""
         group, whole_quorum = self.along.without_partial_members(quorum)
         self._journal.issue_pending(group, whole_quorum)
 
@@ -504,7 +513,7 @@ class Stepper:
             # members' weights. Compute the digest now, while the others' data are on their way.
             self._attempt.weights = self._attempt.weights or self._voter.weights_digest(self._begun)
         self._journal.wait_next()
-        # The unit just reduced is the first that the script lacks, so its index is `given`.
+        # The script has `given` units so far, so the unit just reduced has the index `given`.
         self._presence.feed(UnitReduced(quorum.id, unit=self._journal.given))
         with self._presence.changed:
             units_due = self._units_to_hand_over()
@@ -547,6 +556,7 @@ class Stepper:
             is_asked=is_state_requested,
             has_returned_members=any(member.has_returned for member in members),
         )
+        # In a group of several ranks, every rank takes the leader's outcome.
         outcome = self._presence.agree_on_outcome(own_outcome)
         self.has_returned_members = outcome.has_returned_members
         self.along.step_ended(outcome)
@@ -560,7 +570,7 @@ class Stepper:
         self._timekeeper.step_ended()
         return StepResult(
             committed=outcome.committed,
-            # `outcome.step` is -1 if this group has lost its state.
+            # `outcome.step` is -1 if this group has lost its state. Use the attempt's step then.
             step=max(outcome.step, attempt_id.step),
             participants=len(contributions),
             why=outcome.why,

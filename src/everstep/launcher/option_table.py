@@ -47,6 +47,7 @@ class EverstepOptions:
         "Replica groups on this node, which split its GPUs. With auto, each node is a group, "
         "or each worker if there is one node.",
         metavar="N|auto",
+        # "One world" means a job without replica groups, as under torchrun.
         default_in_words="auto if the script trains copies of one model, else one world",
     )
     replica_group_id: str | None = option(
@@ -59,6 +60,8 @@ class EverstepOptions:
     num_replica_groups: int | None = option(
         COUNT,
         "How many groups the first step waits for, on all nodes together.",
+        # Nodes "have ranks" when --node-rank or a scheduler numbers them. If the job needs 4 nodes
+        # for its groups and 6 are started, nodes 4 and 5 wait as spares (named_groups.py).
         more_help="If nodes have ranks, groups beyond this number are spares.",
         metavar="N",
         default_in_words="the groups of this node, if it is the only one",
@@ -110,6 +113,9 @@ class EverstepOptions:
         metavar="HOST:PORT",
         default_in_words="a node of the job runs one",
     )
+    # If the user gives neither --failover nor --no-failover, meeting.py decides. For example, it
+    # turns failover on for a job that has `--replica-groups auto` and three or more nodes.
+    # `default="0"` is here only because a FLAG without a default would need a value after it.
     failover: bool = option(
         FLAG,
         "If the lighthouse's node is lost, another of three or more nodes takes over.",
@@ -158,6 +164,10 @@ class EverstepOptions:
         more_help="This makes 3 the default of --max-restarts.",
         default="0",
     )
+    # Without this option, --restart-on-hang tells a hang from long work, such as a validation.
+    # Ranks "stand still" when their stacks do not change and they do no I/O. If all do, they get a
+    # minute, or longer if the script has paused for long before. Ranks get 30 minutes if they are
+    # busy but make no step, or if they have made only a few steps so far (core/hangs/stalls.py).
     hang_timeout: float | None = option(
         LIMIT,
         "The time without an optimizer step after which --restart-on-hang acts.",
@@ -171,6 +181,8 @@ class EverstepOptions:
         default="0",
         is_rare=True,
     )
+    # A *standby*, or "spare interpreter", is a Python process that has imported torch and waits to
+    # become a restarted worker (starter.py).
     no_standby: bool = option(
         FLAG, "Keep no spare interpreters, which makes restarts slower.", default="0", is_rare=True
     )
@@ -228,7 +240,8 @@ class TorchrunOptions:
         NAME,
         "The job's name at the lighthouse. Default: EVERSTEP_JOB_ID, else `default`. A job on "
         "a single node with its own lighthouse gets a random name.",
-        # This is torchrun's default. settings.py ignores it, and chooses as the help says.
+        # "none" is torchrun's default, and is not used. Without --rdzv-id, settings.py chooses the
+        # name as the help above says.
         default="none",
     )
     rdzv_conf: Mapping[str, str] = option(
@@ -355,6 +368,9 @@ class FtLauncherOptions:
     ignore_missing_fault_tol_cfg: bool = switch(
         "The file of --ft-cfg-path need not have that section."
     )
+    # A rank that exceeds one of the limits below counts as hung. A *section* is a named part of the
+    # script, such as "save". A *learned* limit comes from the times that the ranks have taken so
+    # far (core/hangs/limits.py).
     ft_initial_rank_heartbeat_timeout: float | None = option(
         LIMIT,
         "The limit from the script's start to its first heartbeat or section.",
@@ -378,6 +394,7 @@ class FtLauncherOptions:
         "The signal for a hung rank's process group. SIGKILL follows after --ft-kill-after.",
         default="SIGKILL",
     )
+    # A script can *calculate* limits from its own measurements, with a RankMonitorClient.
     ft_timeouts: str = option(
         choice("auto", "given"),
         "With auto, missing limits are learned. With given, only limits that you set or "

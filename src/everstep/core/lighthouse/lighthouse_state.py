@@ -69,8 +69,8 @@ class Stranger(msgspec.Struct, frozen=True):
 
     hello: Hello
     branch: Branch
-    heard_at: float
-    came_at: float
+    heard_at: float  # the time of its most recent Hello
+    came_at: float  # the time of the Hello that made it a stranger
 
     def is_here(self, now: float) -> bool:
         return now < self.heard_at + STRANGER_TIMEOUT_S
@@ -129,12 +129,12 @@ class JobState:
         )
         self._loaded_record = record
         self.began_at = 0.0  # when the lighthouse began to serve this job, after its latest start
-        self.missed: dict[str, Missed] = {}
-        # `record.forgotten` is the journal's copy of the names in `missed`. None means that no
-        # group is missed. An empty tuple means that some group may be, but its name is unknown.
-        misses_unnamed_groups = record.forgotten == ()
-        # Whether a group of unknown name may hold state. Such a group prevents a new history.
-        self.are_holders_unknown = is_journal_damaged or misses_unnamed_groups
+        self.missed: dict[str, Missed] = {}  # `begin` fills this from the record
+        # After a damaged journal, any group may hold state, and the lighthouse knows no names to
+        # put into `missed`. `are_holders_unknown` then prevents a new history. The record's field
+        # `forgotten` lists the missed groups, and an empty tuple there stands for this flag.
+        were_holders_unknown = record.forgotten == ()
+        self.are_holders_unknown = is_journal_damaged or were_holders_unknown
         self.strangers: dict[str, Stranger] = {}
         self.gone: BoundedSet[str] = BoundedSet(GONE_KEPT_MAX)
         # A training state is *obsolete* if the job has finished with it, or has given it up.
@@ -202,8 +202,8 @@ class JobState:
         The record may be an old copy that somebody has restored, and nobody knows how many ids were
         issued after it. The wall clock gives a bound, provided that it has not been set back.
 
-        `ids_above` is the number of seconds since a fixed date. A job normally uses less than one
-        epoch a second, and then every epoch used so far is at most `ids_above`. Likewise, a job
+        `config.ids_above` is the number of seconds since a fixed date. A job normally uses less
+        than one epoch a second, so every epoch used so far is at most `ids_above`. Likewise, a job
         normally uses fewer than INCARNATIONS_RESERVED incarnations a second.
         """
         ids_above = self.config.ids_above
@@ -217,6 +217,7 @@ class JobState:
         self.returns_due_at = now + self.config.return_timeout_s
         for member in self.known_members:
             self.expect_back(member, self.returns_due_at)
+        # `forgotten` is the record's name for the missed groups.
         for name in self._loaded_record.forgotten or ():
             self.note_missed(name, now, branch=None)
         self.has_lost_quorums = self.current is None and (
@@ -230,6 +231,7 @@ class JobState:
         """
         self.return_deadlines[member] = until
         # After `watch(member, t)`, a silent member is suspected at t + heartbeat_timeout_s.
+        # Subtract the timeout, so that this happens at `until`.
         self.detector.watch(member, until - self.config.heartbeat_timeout_s)
 
     def extend_deadlines(self, seconds: float) -> None:
@@ -389,13 +391,15 @@ class JobState:
         highest_used_epoch = max(self.epoch, self.config.ids_above, quorum.id.epoch)
         self.begin_epoch(highest_used_epoch + 1)
 
-        # A process of another branch may still connect, and name a quorum that the record lacks.
-        # The lighthouse could then drop the adopted quorum as outdated, if the named id is above
-        # `highest_id_seen` (old_record.py). To prevent that, count all earlier epochs' ids as seen.
+        # Keep a late Hello from undoing this adoption. A Hello that names a quorum id above
+        # `highest_id_seen` can make the lighthouse drop its current quorum (old_record.py).
+        # Suppose that quorum (3, 7) is adopted, and the new epoch is 4. Later a process of another
+        # branch connects, and names quorum (3, 9). That id alone must not make the lighthouse drop
+        # (3, 7). So `highest_id_seen` becomes (4, 0), which is above every id of an earlier epoch.
         start_of_epoch = QuorumId(self.epoch, seq=0)  # no quorum gets this id: `seq` counts from 1
         self.highest_id_seen = start_of_epoch
         # A restarted lighthouse sets `highest_id_seen` from the journal's copy of `newest`. Raise
-        # `newest` too, so that those ids still count as seen after a restart.
+        # `newest` too, so that `highest_id_seen` is just as high after a restart.
         self.newest = start_of_epoch
 
         self.ended = False
@@ -405,8 +409,8 @@ class JobState:
         self.stuck.clear()
         hellos = [stranger.hello for stranger in self.strangers.values()]
         self._journaled_workers = {hello.report.member: hello.workers for hello in hellos}
-        # Stop waiting for the missed groups, except those whose state is known to be on another
-        # branch.
+        # Stop waiting for the missed groups. But go on waiting for a group whose training state is
+        # known to be on another branch than the adopted one.
         for name, missed in list(self.missed.items()):
             stranger = self.strangers.get(name)
             missed_branch = stranger.branch if stranger is not None else missed.branch
@@ -427,8 +431,9 @@ class JobState:
     def raise_incarnations(self, taken: int) -> None:
         """Make new incarnations exceed `taken`, which some process already has.
 
-        A lost record may have assigned still higher ones. So new incarnations also exceed a bound
-        that is computed from the clock. `_skip_ids_that_may_be_used` explains that bound.
+        An earlier lighthouse, whose record is lost, may have assigned incarnations above `taken`.
+        So new incarnations also exceed a bound that is computed from the clock.
+        `_skip_ids_that_may_be_used` explains that bound.
         """
         floor = max(taken, self.config.ids_above * INCARNATIONS_RESERVED)
         self._last_incarnation = max(self._last_incarnation, floor)
@@ -466,6 +471,8 @@ class JobState:
             ended=self.ended,
             leaving=tuple(self.leaving),
             gives_up=self.is_state_given_up,
+            # `forgotten` has the names of the missed groups. If no group is missed, it is an empty
+            # tuple when `are_holders_unknown` is set, and None otherwise.
             forgotten=tuple(self.missed) if self.missed or self.are_holders_unknown else None,
             newest=self.newest,
             workers=tuple(named_workers),
