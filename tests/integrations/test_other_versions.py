@@ -31,3 +31,43 @@ def test_nvidias_newer_arguments_are_taken() -> None:
     inprocess.Wrapper(initialize=controller, monitor_process_pidfile="pids")
     with pytest.raises(NotRestarted, match="2 ranks of at least 3"):
         controller(inprocess.State(0, 2, 0, 0, inprocess.Mode.ACTIVE, None))
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "advice"),
+    [
+        ("initialize", "RetryControler", "Did you mean RetryController?"),
+        ("health_check", "FaultCount", "Did you mean FaultCounter?"),
+        ("abort", "AbortTransformerEngine", "a function of your own"),
+    ],
+)
+def test_a_hook_that_everstep_lacks_is_accepted_and_says_that_it_does_nothing(
+    module, name, advice, caplog
+):
+    hook = getattr(getattr(inprocess, module), name)(3)
+    assert hook("the state") == "the state"
+    [warning] = caplog.messages
+    assert f"inprocess.{module}.{name} does nothing" in warning
+    assert advice in warning
+
+
+def test_hooks_whose_work_is_always_done_and_base_classes_get_no_warning(caplog):
+    class Mine(inprocess.initialize.Initialize, inprocess.finalize.Finalize):
+        pass
+
+    inprocess.Wrapper(
+        initialize=inprocess.Compose(
+            Mine(), inprocess.nested_restarter.NestedRestarterHandlingCompleted()
+        ),
+        abort=inprocess.abort.AbortTorchDistributed(),
+        health_check=inprocess.health_check.CudaHealthCheck(),
+    )
+    assert not caplog.messages
+
+
+def test_a_script_catches_the_fault_counters_error_by_nvidias_name():
+    counter = inprocess.health_check.FaultCounter(max_rank_faults=0)
+    failed = inprocess.State(0, 2, 0, 0, inprocess.Mode.ACTIVE, RuntimeError())
+    with pytest.raises(inprocess.health_check.FaultCounterExceeded) as raised:
+        counter(failed)
+    assert isinstance(raised.value, NotRestarted)

@@ -7,6 +7,7 @@ docs/from-torchrun-and-nvidia.md says how each of NVIDIA's arguments is handled.
 
 import contextlib
 import dataclasses
+import difflib
 import enum
 import functools
 import inspect
@@ -195,11 +196,7 @@ def _adapt_hook(function: Callable[[State], Any] | None) -> Callable[[Attempt], 
 
 
 class _Hook:
-    """A hook that accepts any arguments and does nothing.
-
-    It is the base of the hooks below. It also stands in for NVIDIA's other hooks, such as those
-    whose work Everstep does in every call anyway.
-    """
+    """A hook that accepts any arguments and does nothing. It is the base of the hooks below."""
 
     def __init__(self, *_: object, **__: object) -> None:
         pass
@@ -235,6 +232,10 @@ class _RetryController(_Hook):
         return state
 
 
+class _FaultCounterExceeded(NotRestarted):
+    """The function has raised too often on this rank."""
+
+
 class _FaultCounter(_Hook):
     """Ends this rank's restarts when the function has raised too often on it."""
 
@@ -246,7 +247,7 @@ class _FaultCounter(_Hook):
         if state.fn_exception is not None:
             self._faults += 1
         if self._faults_max is not None and self._faults > self._faults_max:
-            raise NotRestarted(f"FaultCounter: this rank has failed {self._faults} times")
+            raise _FaultCounterExceeded(f"FaultCounter: this rank has failed {self._faults} times")
         return state
 
 
@@ -286,18 +287,67 @@ def _max_active_world_size(
     return _keep_first(lambda count: count if limit is None else min(count, limit))
 
 
-class _HookModule(SimpleNamespace):
-    """Stands for one of NVIDIA's modules of hooks. Any hook that it does not list does nothing."""
+def _idle_hooks(*names: str) -> dict[str, type[_Hook]]:
+    """Return a hook that does nothing for each of these names.
 
-    def __getattr__(self, name: str) -> type[_Hook]:
-        return _Hook
+    Each is a class of its own, so that a script's class can derive from several.
+    """
+    return {name: type(name, (_Hook,), {}) for name in names}
 
 
-# Scripts use these names as modules, as in `inprocess.initialize.RetryController(...)`.
-initialize = _HookModule(RetryController=_RetryController)
-finalize = _HookModule(ThreadedFinalize=_ThreadedFinalize)
-health_check = _HookModule(FaultCounter=_FaultCounter)
-abort = completion = terminate = nested_restarter = _HookModule()
+class _HookModule:
+    """Stands for one of NVIDIA's modules of hooks.
+
+    A name that it lacks is no error, since release 0.2.0 accepted any name. The script then gets a
+    hook that does nothing, and a warning.
+    """
+
+    def __init__(self, module_name: str, **members: type) -> None:
+        self._module_name = module_name
+        self._known_names = tuple(members)
+        vars(self).update(members)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        advice = "If you need its work, pass a function of your own as the hook"
+        if similar := difflib.get_close_matches(name, self._known_names, n=1, cutoff=0.85):
+            advice = f"Did you mean {similar[0]}?"
+        _log.warning(
+            "inprocess.%s.%s does nothing: Everstep has no hook of that name. %s",
+            self._module_name,
+            name,
+            advice,
+        )
+        # Keep the hook, so that the name is warned of only once.
+        vars(self).update(_idle_hooks(name))
+        return vars(self)[name]
+
+
+# Scripts use these names as modules, as in `inprocess.initialize.RetryController(...)`. The idle
+# hooks are NVIDIA's base classes, and the hooks whose work Everstep does in every call anyway.
+initialize = _HookModule(
+    "initialize", RetryController=_RetryController, **_idle_hooks("Initialize")
+)
+finalize = _HookModule("finalize", ThreadedFinalize=_ThreadedFinalize, **_idle_hooks("Finalize"))
+health_check = _HookModule(
+    "health_check",
+    FaultCounter=_FaultCounter,
+    FaultCounterExceeded=_FaultCounterExceeded,
+    **_idle_hooks("HealthCheck", "CudaHealthCheck"),
+)
+abort = _HookModule("abort", **_idle_hooks("Abort", "AbortTorchDistributed"))
+completion = _HookModule("completion", **_idle_hooks("Completion"))
+terminate = _HookModule("terminate", **_idle_hooks("Terminate"))
+nested_restarter = _HookModule(
+    "nested_restarter",
+    **_idle_hooks(
+        "NestedRestarterHandlingStarting",
+        "NestedRestarterHandlingCompleted",
+        "NestedRestarterFinalized",
+        "NestedRestarterAborted",
+    ),
+)
 rank_assignment = SimpleNamespace(
     # A `_Hook` returns its argument, so with these two all ranks stay active and keep their order.
     ActivateAllRanks=_Hook,
