@@ -1,7 +1,9 @@
 """A real etcd that is set up so that no lighthouse can use it: the lighthouse says so, and exits."""
 
 import json
+import socket
 import subprocess
+import threading
 import urllib.request
 from pathlib import Path
 
@@ -93,3 +95,26 @@ def test_a_password_in_the_address_is_refused_and_not_repeated(url: str) -> None
     with pytest.raises(ConfigError, match="cannot log in as a user") as refused:
         Etcd(url)
     assert "secret" not in str(refused.value)
+
+
+def test_a_server_that_is_not_etcd_is_named_as_its_ipv6_address_is_typed() -> None:
+    try:
+        listener = socket.create_server(("::1", 0), family=socket.AF_INET6)
+    except OSError:
+        pytest.skip("this machine has no IPv6 on loopback")
+    listener.settimeout(READY_S)
+
+    def answer_with_another_protocol() -> None:
+        with listener, listener.accept()[0] as connection:
+            connection.sendall(b"SSH-2.0\r\n")
+            connection.shutdown(socket.SHUT_WR)
+            while connection.recv(4096):
+                pass
+
+    address = f"[::1]:{listener.getsockname()[1]}"
+    server = threading.Thread(target=answer_with_another_protocol)
+    server.start()
+    with pytest.raises(OSError, match="is not etcd") as refused:
+        Etcd(f"etcd://{address}/everstep").call("kv/range", {})
+    server.join()
+    assert f"the server at {address} is" in str(refused.value)

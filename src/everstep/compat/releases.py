@@ -18,7 +18,7 @@ import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from everstep.core.types import host_and_port
+from everstep.core.types import host_and_port, joined
 from everstep.errors import ConfigError
 from everstep.net import peer_auth
 
@@ -88,8 +88,8 @@ def leaders_store(host: str, port: int, timeout: datetime.timedelta) -> "Store":
         listener = socket.create_server((host, port), family=family)
     except OSError as error:
         raise ConfigError(
-            f"rank 0 cannot listen at EVERSTEP_GROUP_LEADER={host}:{port}: {error.strerror}; give "
-            "an address of its machine, with a free port"
+            f"rank 0 cannot listen at EVERSTEP_GROUP_LEADER={joined((host, port))}: "
+            f"{error.strerror}; give an address of its machine, with a free port"
         ) from error
     return TCPStore(
         host,

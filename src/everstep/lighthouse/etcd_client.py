@@ -12,6 +12,7 @@ import ssl
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
+from everstep.core.types import joined
 from everstep.errors import ConfigError
 from everstep.link import pem_files
 from everstep.settings import addresses, spelling
@@ -94,8 +95,7 @@ class Etcd:
     def _call_member(
         self, member: tuple[str, int], method: str, body: dict[str, Any]
     ) -> dict[str, Any]:
-        host, port = member
-        where = f"{host}:{port}"
+        where = joined(member)
         reply = self._request(member, "POST", f"/v3/{method}", json.dumps(body))
         if reply.status != http.client.OK and any(text in reply.text for text in LOGIN_ERRORS):
             raise WrongSetup(f"etcd at {where} asks for a user: {NO_LOGIN_ADVICE}")
@@ -150,7 +150,7 @@ class Etcd:
                 response = connection.getresponse()
                 text = response.read().decode(errors="replace")
         except http.client.HTTPException as error:
-            raise OSError(f"the server at {host}:{port} is not etcd: {error!r}") from error
+            raise OSError(f"the server at {joined(member)} is not etcd: {error!r}") from error
         return _Reply(response.status, text, certificate)
 
 

@@ -34,7 +34,7 @@ from torch._C._distributed_c10d import Store
 from torch.distributed.rendezvous import _rendezvous_handlers
 
 from everstep.collectives.sockets import OpenSocket, is_open, open_and_identify
-from everstep.core.types import Address
+from everstep.core.types import Address, joined
 
 _POLL_INTERVAL_S = 0.001
 # `_await_server` doubles the interval after each try, up to this maximum.
@@ -91,7 +91,7 @@ def _await_server(host: str, port: int, timeout_s: float) -> None:
         except OSError as error:
             if time.monotonic() >= deadline:
                 raise torch.distributed.DistNetworkError(
-                    f"no store answered at {host}:{port} within {timeout_s:g} s: {error}"
+                    f"no store answered at {joined((host, port))} within {timeout_s:g} s: {error}"
                 ) from None
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, _POLL_INTERVAL_MAX_S)
