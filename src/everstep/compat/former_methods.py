@@ -118,6 +118,10 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         return self._engine.live_state
 
     @property
+    def is_running(self) -> bool:
+        return self._engine.is_running
+
+    @property
     def rank_name(self) -> str:
         return self._engine.rank_name
 

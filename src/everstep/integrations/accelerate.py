@@ -33,7 +33,7 @@ from everstep.integrations.trainer import (
     override_methods,
 )
 from everstep.train.ddp import DistributedDataParallel, reducer_of
-from everstep.train.manager import Manager
+from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 
 # This file in a checkpoint's folder holds the job's step and its position in the data.
@@ -280,7 +280,7 @@ class _TrainingLoader(ReplicaGroupLoader):
 
     def epochs(self, count: int) -> Iterator[int]:
         """Join the job, and yield each epoch in `range(count)` that the job has not finished."""
-        if not self._group.manager.is_running:
+        if not engine_of(self._group.manager).is_running:
             self._group.manager.start().leave_with_script()
         for epoch in self._sampler.epochs(count):
             self._group.update_main()

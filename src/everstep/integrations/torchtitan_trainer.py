@@ -304,7 +304,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
 
     def _write_if_first(self, curr_step: int, last_step: bool = False) -> bool:
         """Let the first group write a checkpoint if one is due. Return whether this group wrote."""
-        if not self._manager.is_running:
+        if not engine_of(self._manager).is_running:
             # This run only saves the initial weights, which torchtitan calls a seed checkpoint. It
             # joins no job, so there is no first group.
             return self._write_if_due(curr_step, last_step)

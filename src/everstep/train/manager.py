@@ -206,7 +206,7 @@ class Manager(FormerMethods):
         check_count("steps", count, 0, STEPS_MAX)
         # Turn off the warning about a script that counts its steps by itself, as with `range`.
         self._engine.own_count.follows_job()
-        if self.is_running:
+        if self._engine.is_running:
             # The lighthouse is told where the loop ends, only to show it in the job's status.
             self._engine.presence.last_step = count
         return Steps(count, self._engine.begin_step_below, self._engine.current_step)
@@ -367,11 +367,6 @@ class Manager(FormerMethods):
         and keeps its last value after the job's end. Reading it never joins the job or waits.
         """
         return IsMain(self._engine.is_main)
-
-    @property
-    def is_running(self) -> bool:
-        """Whether the Manager has started, and has not left the job."""
-        return self._engine.is_running
 
     def current_step(self) -> int:
         """Return how many steps the job has committed, as far as this group knows.
