@@ -219,7 +219,11 @@ def demo(args: Namespace) -> None:
         help="How often the script saves. Default: 100.",
     ),
     option(
-        "--replay", type=nonempty_path, metavar="PATH", help="The same training in plain PyTorch."
+        "--replay",
+        type=nonempty_path,
+        metavar="PATH",
+        help="A Python file that does the script's training in plain PyTorch. The campaign "
+        "compares its weights with the job's (`everstep help campaign`).",
     ),
     seconds_option("--patience", "How long the job may take to recover. Default: 400."),
     option("--results", type=nonempty_path, metavar="PATH", help="Default: campaign-results."),

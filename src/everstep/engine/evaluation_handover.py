@@ -41,7 +41,7 @@ class BufferHandover:
         return self._receive(source)
 
     def _send(self) -> None:
-        """Send each other member with a share the buffers in which it differs from this member."""
+        """Compare the buffers with each member that has a share, and send it those that differ."""
         members_with_share = range(self._peers.share_count)
         for peer, keys in self._compare(members_with_share).items():
             self._exchange_pieces(peer, self._buffers.size_of(keys), self._buffers.content(keys))

@@ -123,10 +123,12 @@ class Contributions(Mapping[MemberId, Contribution]):
         In an undisturbed step all members have drawn equally often, their slots are in rank order,
         and no slot is missing. So the first contribution describes them all.
 
-        `drawing_ranks` is the number of ranks in each group that draw samples. Each of them has a
-        slot, but a header has rows for only one rank of each group. With 3 groups of 2 such ranks
-        there are 6 slots. Rank 0 of every group sees a header with the slots 0, 2, 4. Rank 1 sees
-        a header with the slots 1, 3, 5.
+        `drawing_ranks` is how many ranks of each group draw samples, and so have a slot. A rank
+        shares its header only with the same rank of the other groups. So the slots in a header are
+        `drawing_ranks` apart. With 3 groups of 2 ranks:
+
+            the header of the ranks 0 has the slots 0, 2, 4
+            the header of the ranks 1 has the slots 1, 3, 5
         """
         if drawing_ranks not in self._common:
             self._common[drawing_ranks] = (

@@ -74,8 +74,8 @@ class MainRank:
         """Record that `members` made the step. Return whether this group is the first of them."""
         self.last_members = members
         self._is_left_out = False
-        is_first = members[:1] == (presence.replica.member,)
-        self.is_main = is_first and presence.group_rank == 0
+        is_first = bool(members) and members[0] == presence.replica.member
+        self.is_main = is_first and _may_be_main(presence)
         return is_first
 
     def left_out(self) -> None:

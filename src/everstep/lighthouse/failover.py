@@ -244,9 +244,8 @@ class FailoverNode:
         if state is not None and raft.leads:
             state.settle_writes()
         elif state is not None:
-            # This agent has lost the lead, and `state` may not notice by itself. An agent that
-            # joins another council gets a new Raft object, while `state` still asks the old one,
-            # which may still say that it leads.
+            # This agent has lost the lead. `state` must be told so: if the agent has joined another
+            # council, `state` still watches the former council's Raft, and would see no change.
             state.close()
         # If this agent leads, `_lead_one_term` sets the destination once the lighthouse runs.
         if not raft.leads:

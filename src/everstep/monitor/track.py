@@ -12,8 +12,8 @@ from collections.abc import Callable
 from everstep.core.hangs.learning import INTERVALS_MIN, WARM_UP, Peak
 from everstep.core.hangs.limits import Observed
 
-# A Track lets its longest interval fade only when it is told of a new interval. So it asks to be
-# told of one after this time (60 s), even if all intervals are short.
+# `Track.note` must be called about once in this time (60 s), even if all intervals are short. The
+# longest interval fades only in those calls.
 WINDOW_NS = 60_000_000_000
 # A Track returns this as its threshold when it must be told of the next interval, however short.
 NO_THRESHOLD = -1
@@ -54,7 +54,8 @@ class Track:
     def note(self, number: int, duration_ns: int, now: int) -> tuple[int, int]:
         """Record an interval, and return the new threshold and refresh time.
 
-        The caller numbers its intervals from 1 on. It may also count those that it does not note.
+        `number` is how many intervals the caller has measured so far. That includes this one, and
+        the short ones for which it did not call `note`.
         """
         if number <= WARM_UP:
             self._warm_up_ns = max(self._warm_up_ns, duration_ns)

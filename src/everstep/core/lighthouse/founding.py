@@ -8,7 +8,8 @@ rule G8 of docs/protocol.md.
 
 In this file, *members* are those in `JobState.known_members`: the members of the current quorum,
 and also the joiners that are proposed for the next quorum. A *stranger* is a process that is
-outside of the quorum, and says that it holds training state.
+outside of the quorum, and says that it holds training state. A group is *missed* if it is outside
+of the quorum and may hold training state, whether or not it has connected to say so.
 """
 
 from collections.abc import Sequence
@@ -147,7 +148,6 @@ class Founding:
 
     def _may_anybody_hold_state(self) -> bool:
         """Return whether some group may hold training state that is not known to be outdated."""
-        # `missed` names the groups that may hold state outside of the current quorum.
         return bool(self._state.missed) or self._state.are_holders_unknown
 
     def why_nothing_begins(self, now: float) -> str:

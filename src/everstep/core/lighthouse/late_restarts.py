@@ -61,28 +61,24 @@ class LateRestarts:
     def is_too_late(self, group: str, nonce: str, agents: Sequence[int | None], now: float) -> bool:
         """Return whether this process is a late restart within a run that has already finished.
 
-        `agents` has the link of each rank's agent, or None where that is not connected. It is empty
-        if no agent has started the process. The process is taken for a late restart in these cases:
-
-        - Its group was missing at the end, and it has no agent. Nothing then shows its run, so the
-          group's first process to connect is refused, and later ones are not.
-        - Its group was missing at the end, and its agent connected before the finished run was
-          over. The group may have come back on another node.
-        - Its agent was connected when the job finished, and its group did not finish.
-
-        The first two cases apply only for LATE_RESTART_S after the job's end.
-
-        A group that has finished may always connect again. Its script may have a second training,
-        or may have crashed while saving the model.
+        `agents` has the link of each rank's agent, or None for an agent that is not connected. It
+        is empty if the process was started without `everstep run`.
         """
-        is_missing = group in self._absent_at_finish and now < self._late_restart_deadline
+        if group in self._finishers:
+            # Its script may have a second training, or may have crashed while saving the model.
+            return False
+        # The job has finished without this group, less than LATE_RESTART_S ago.
+        is_overdue = group in self._absent_at_finish and now < self._late_restart_deadline
         if not agents:
+            # Without an agent, nothing shows to which run the process belongs. So the group's first
+            # process is taken for the late restart, and any later one for a new run.
             self._note_if_first_process(group, nonce)
-            return is_missing and self._absent_at_finish[group] == nonce
-        if is_missing and any(agent in self._late_agents for agent in agents):
+            return is_overdue and self._absent_at_finish[group] == nonce
+        if any(agent in self._agents_at_finish for agent in agents):
+            # An agent of the finished run has started this process.
             return True
-        was_agent_connected = any(agent in self._agents_at_finish for agent in agents)
-        return was_agent_connected and group not in self._finishers
+        # The group may have come back on another node, whose agent is new.
+        return is_overdue and any(agent in self._late_agents for agent in agents)
 
     def _note_if_first_process(self, group: str, nonce: str) -> None:
         """Keep the nonce if this is the first process of a missing group to connect.

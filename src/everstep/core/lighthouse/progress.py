@@ -220,16 +220,16 @@ class ProgressJudge:
     def limit_of(self, beat: Heartbeat) -> float:
         """Return for how many seconds the member that sent this heartbeat may stand still.
 
-        Usually that is the learned limit. In three cases the member gets at least `initial_s`:
-
-        - It has made few steps, and may still be importing, compiling or loading its first batches.
-        - It evaluates. Each forward pass in eval mode counts as progress, and restarts the clock.
-        - It may have finished the training, and be saving the final model. That is possible if all
-          waiting members are restarted groups that may have run past the job's end (`may_overrun`).
+        Usually that is the learned limit. A member that may be at work which takes longer than a
+        step gets at least `initial_s`.
         """
         usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
+        # In its first steps, it may still be importing, compiling or loading its first batches.
         is_warming_up = beat.steps < STEPS_ENOUGH
+        # In an evaluation, the limit applies to each forward pass.
         is_evaluating = beat.activity is Activity.EVALUATING
+        # If none of the waiting members surely has training left, the job may be at its end. This
+        # member may then be saving the final model.
         may_have_finished = bool(self._waiting) and not self._waiting_in_training
         if is_warming_up or is_evaluating or may_have_finished:
             return max(self._initial_s, usual)

@@ -104,7 +104,8 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     # The followers must end their scripts, because the group has left the job or the leader's
     # script has ended.
     has_left: bool
-    # This adds a detail once the group has left: other groups train on, or have finished the job.
+    # Other groups train on without this one, or have finished the job. It matters only once this
+    # group has left.
     others_stay: bool
     # The vote has shown that weights differ, and every rank must find out whose.
     is_comparing: bool
@@ -139,10 +140,10 @@ class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):
     The attempt belongs to the quorum in the last View.
     """
 
-    # Its serial number among all attempts of this start of the group, counted from 1.
+    # How many attempts the leader has begun since its process started, including this one.
     number: int
-    # The id of the attempt. The name `batch` is misleading, but fields of messages are never
-    # renamed.
+    # The step, and the attempt at it. The field keeps its name from an earlier release, and has
+    # nothing to do with a batch of samples.
     batch: AttemptId
 
 

@@ -13,13 +13,12 @@ nodes are connected, have died or have come back, and leaves the rest to its par
     contenders.py                 two processes that claim one node_id
     group_exclusions.py           machines that are barred from the job
 
-A *world* is a job without replica groups, whose nodes all meet in one rendezvous, as with torchrun.
-For example, `everstep run --nnodes 4 train.py` starts one world of four nodes. If train.py then
-asks for replica groups, the world is *regrouped*: its rendezvous is closed, and the job goes on as
-four groups of one node each. seats.py gives each node a *seat*, which is the number of its group.
+A job without replica groups is one *world*: all its nodes meet in one rendezvous, as with torchrun.
+Its script may then ask for replica groups. In that case the world is *regrouped*:
 
-After a regrouping, the nodes keep their links to the world's rendezvous, and that keeps it closed.
-A node that comes later and asks to join the world is told at once to ask for a seat instead.
+1. The world's rendezvous is closed. It stays closed while nodes keep their links to it.
+2. Each node asks for a *seat*, which is a group number (seats.py), and becomes that group.
+3. A node that comes later and asks to join the world is told to ask for a seat instead.
 """
 
 import itertools
@@ -92,10 +91,10 @@ class RendezvousMachine:
         exclusions: Exclusions | None = None,
         vacancies: Vacancies | None = None,
     ) -> None:
-        """Each group of a job has its own machine, but all share `exclusions` and `vacancies`.
+        """Make the rendezvous of one group.
 
-        `exclusions` lists the nodes that are barred from the job. `vacancies` says how many nodes
-        each group lacks. A group that lacks any has a *vacancy*.
+        `exclusions` lists the nodes that are barred from the job, and `vacancies` says how many
+        nodes each group lacks. All groups of a job share these two objects.
         """
         self._config = config
         self._vacancies = vacancies if vacancies is not None else Vacancies()

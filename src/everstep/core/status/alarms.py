@@ -279,12 +279,8 @@ def _resumed_title(step: int | None) -> str:
 def _position(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
     """Update the receiver's list of askers, and return this asker's position in it.
 
-    The position says when the asker reports an outage of the lighthouse (see `Answer.turn`). An
-    asker that would die with the lighthouse is not listed.
-
-    Voters (see `Ask.is_voter`) report an outage at once, whatever their position. They come last in
-    the list, so that position 0 goes to another asker. That asker then reports at once too, which
-    matters if the outage has killed all voters.
+    If the lighthouse dies, the asker at position 0 reports that at once, the one at position 1
+    after an hour, and so on. An asker that would die with the lighthouse is not listed.
     """
     askers = receiver.askers
     for asker, last in list(askers.items()):
@@ -292,6 +288,8 @@ def _position(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
             del askers[asker]
     if not ask.is_beside_lighthouse:
         askers[ask.asker] = _LastAsk(at, ask.is_voter)
+    # Voters come last. They report at once anyway, so position 0 is of more use to another asker:
+    # that one still reports at once if all voters have died.
     in_order = sorted(askers, key=lambda asker: askers[asker].is_voter)
     position = in_order.index(ask.asker) if ask.asker in askers else len(askers)
     if ask.is_last:

@@ -78,23 +78,26 @@ def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str,
     stall = f"; before that, {agents['last_stall']}" if agents.get("last_stall") else ""
     if agents.get("is_stopped"):
         return {"outcome": "stopped", "why": f"an operator has stopped it{stall}"}
-    # The outcome is that of the group whose agent ended last. In a job without replica groups,
-    # `last_group` is "".
+    # The name of the group whose agent ended last.
     last_group = agents.get("ended_last")
     if last_group is None:
         # The job had no agents, or the last one went without a report. So only the members' reports
         # can show an end.
         is_finished = summary["state"] == OverallState.FINISHED
         return {"outcome": "finished", "why": ""} if is_finished else None
+    # The job's outcome is that of this group.
     last = agents["groups"][last_group]
     if last["exit_code"] == CODE_DRAINED:
         return {"outcome": "stopped", "why": last["why"] + stall}
     if last["exit_code"] == CODE_OK:
-        were_all_drained = GroupState.LEFT in states and GroupState.FINISHED not in states
-        if were_all_drained:
+        # A script also exits with 0 when its group is drained. So the job has only been stopped
+        # if groups have left, and none has finished its training.
+        if GroupState.LEFT in states and GroupState.FINISHED not in states:
             return {"outcome": "stopped", "why": "its last group has left"}
         return {"outcome": "finished", "why": ""}
-    who = f"group {last_group}: " if last_group else ""
-    # `ended` means that every group in the quorum has left on purpose.
-    before = "the other groups had left on purpose; " if job["ended"] else ""
-    return {"outcome": "failed", "why": f"{before}{who}{last['why']}"}
+    # In a job without replica groups, the group's name is "".
+    why = f"group {last_group}: {last['why']}" if last_group else last["why"]
+    has_quorum_left_on_purpose = job["ended"]
+    if has_quorum_left_on_purpose:
+        why = f"the other groups had left on purpose; {why}"
+    return {"outcome": "failed", "why": why}
