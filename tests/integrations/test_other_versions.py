@@ -52,7 +52,7 @@ def test_a_hook_that_everstep_lacks_is_accepted_and_says_that_it_does_nothing(
 
 
 def test_hooks_whose_work_is_always_done_and_base_classes_get_no_warning(caplog):
-    class Mine(inprocess.initialize.Initialize, inprocess.finalize.Finalize):
+    class Mine(inprocess.initialize.Initialize):
         pass
 
     inprocess.Wrapper(

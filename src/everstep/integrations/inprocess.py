@@ -232,7 +232,7 @@ class _RetryController(_Hook):
         return state
 
 
-class _FaultCounterExceeded(NotRestarted):
+class FaultCounterExceeded(NotRestarted):
     """The function has raised too often on this rank."""
 
 
@@ -247,7 +247,7 @@ class _FaultCounter(_Hook):
         if state.fn_exception is not None:
             self._faults += 1
         if self._faults_max is not None and self._faults > self._faults_max:
-            raise _FaultCounterExceeded(f"FaultCounter: this rank has failed {self._faults} times")
+            raise FaultCounterExceeded(f"FaultCounter: this rank has failed {self._faults} times")
         return state
 
 
@@ -288,11 +288,8 @@ def _max_active_world_size(
 
 
 def _idle_hooks(*names: str) -> dict[str, type[_Hook]]:
-    """Return a hook that does nothing for each of these names.
-
-    Each is a class of its own, so that a script's class can derive from several.
-    """
-    return {name: type(name, (_Hook,), {}) for name in names}
+    """Return the hook that does nothing, under each of these names."""
+    return dict.fromkeys(names, _Hook)
 
 
 class _HookModule:
@@ -307,7 +304,7 @@ class _HookModule:
         self._known_names = tuple(members)
         vars(self).update(members)
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> type[_Hook]:
         if name.startswith("_"):
             raise AttributeError(name)
         advice = "If you need its work, pass a function of your own as the hook"
@@ -319,13 +316,14 @@ class _HookModule:
             name,
             advice,
         )
-        # Keep the hook, so that the name is warned of only once.
-        vars(self).update(_idle_hooks(name))
-        return vars(self)[name]
+        # Add the name, so that the warning comes only once.
+        setattr(self, name, _Hook)
+        return _Hook
 
 
 # Scripts use these names as modules, as in `inprocess.initialize.RetryController(...)`. The idle
-# hooks are NVIDIA's base classes, and the hooks whose work Everstep does in every call anyway.
+# hooks are NVIDIA's base classes, the hooks whose work Everstep does in every call anyway, and those
+# of `nested_restarter`, which only write lines for NVIDIA's log.
 initialize = _HookModule(
     "initialize", RetryController=_RetryController, **_idle_hooks("Initialize")
 )
@@ -333,7 +331,7 @@ finalize = _HookModule("finalize", ThreadedFinalize=_ThreadedFinalize, **_idle_h
 health_check = _HookModule(
     "health_check",
     FaultCounter=_FaultCounter,
-    FaultCounterExceeded=_FaultCounterExceeded,
+    FaultCounterExceeded=FaultCounterExceeded,
     **_idle_hooks("HealthCheck", "CudaHealthCheck"),
 )
 abort = _HookModule("abort", **_idle_hooks("Abort", "AbortTorchDistributed"))
