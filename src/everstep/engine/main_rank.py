@@ -75,7 +75,7 @@ class MainRank:
         self.last_members = members
         self._is_left_out = False
         is_first = bool(members) and members[0] == presence.replica.member
-        self.is_main = is_first and _may_be_main(presence)
+        self.is_main = is_first and presence.group_rank == 0
         return is_first
 
     def left_out(self) -> None:

@@ -54,8 +54,8 @@ class Track:
     def note(self, number: int, duration_ns: int, now: int) -> tuple[int, int]:
         """Record an interval, and return the new threshold and refresh time.
 
-        `number` is how many intervals the caller has measured so far. That includes this one, and
-        the short ones for which it did not call `note`.
+        `number` is the caller's count of its intervals, including this one. The count may jump,
+        since a caller need not call `note` for a short interval.
         """
         if number <= WARM_UP:
             self._warm_up_ns = max(self._warm_up_ns, duration_ns)

@@ -279,8 +279,8 @@ def _resumed_title(step: int | None) -> str:
 def _position(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
     """Update the receiver's list of askers, and return this asker's position in it.
 
-    If the lighthouse dies, the asker at position 0 reports that at once, the one at position 1
-    after an hour, and so on. An asker that would die with the lighthouse is not listed.
+    If the lighthouse dies, the asker at position 0 reports that first, the one at position 1 an
+    hour later, and so on. An asker that would die with the lighthouse is not listed.
     """
     askers = receiver.askers
     for asker, last in list(askers.items()):
@@ -288,8 +288,8 @@ def _position(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:
             del askers[asker]
     if not ask.is_beside_lighthouse:
         askers[ask.asker] = _LastAsk(at, ask.is_voter)
-    # Voters come last. They report at once anyway, so position 0 is of more use to another asker:
-    # that one still reports at once if all voters have died.
+    # Voters come last, since they report as early as position 0 anyway. That leaves position 0 to
+    # another asker, which reports in time even if all voters have died.
     in_order = sorted(askers, key=lambda asker: askers[asker].is_voter)
     position = in_order.index(ask.asker) if ask.asker in askers else len(askers)
     if ask.is_last:
