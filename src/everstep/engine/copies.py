@@ -96,9 +96,9 @@ class Copies:
         If they differ only by rounding, or the Manager has `on_difference="level"`, all ranks take
         the weights of rank 0. Any other difference raises ReplicasDiffer on all ranks.
 
-        Call this after the step has committed and before the optimizer steps. The step's vote
-        compares the weights between the replica groups, and can repair wrong weights from another
-        group. Called before the vote, this method would raise an error for such weights instead.
+        Call this after the step has committed and before the optimizer steps. If a rank's weights
+        are wrong, the vote may replace them with another group's. Before the vote, this method
+        would raise an error for that rank, and so prevent the repair.
         """
         if self._are_equal("the copies' weights", self._comparison.digest(step)):
             return

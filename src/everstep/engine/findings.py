@@ -52,7 +52,7 @@ class Finding:
     """The result of an investigation, which is the same on every member."""
 
     verdict: Verdict
-    # The ranks that differ from the majority, if there is one.
+    # If a majority agrees: the members that differ from it, by their position among those compared.
     differing: tuple[int, ...] = ()
     # A message for the user: what differs, since when, and what to do. It is empty for EQUAL, and
     # for a ROUNDING that an earlier investigation has reported already.

@@ -24,7 +24,7 @@ from everstep.settings.config import ManagerSettings
 # This is added to the connect timeout when the ranks wait for each other at the start, because they
 # import, build and load at different speeds.
 STARTUP_MARGIN_S = 60.0
-# The timeout of one request to the store where the ranks meet. A follower retries after it.
+# The timeout of one request to the Store with the leader's entry. A follower retries after it.
 STORE_TIMEOUT_S = 2.0
 
 

@@ -43,8 +43,9 @@ _STARTED_AT = time.time()
 def launched(settings: JobSettings, group: str) -> Launched:
     """Describe how this node runs the group. `group` is "" for a job without replica groups.
 
-    The result has the command that restarts the group. That command is an Advice: a tuple of text
-    pieces, between which options can be inserted later. `advice` concatenates texts into an Advice.
+    The result has the command that restarts the group. That command is an Advice: a text that may
+    have a gap, into which options such as `--lighthouse` are inserted later. An example is
+    `("cd /x && everstep run ", " --rdzv-id j train.py")`. `advice` joins texts, and keeps any gap.
     """
     # The node's own command would start all of its groups again. If it has several, each needs a
     # command of its own.

@@ -410,6 +410,8 @@ def _workers_per_group(options: ParsedOptions, groups: int, machine: Machine) ->
             return len(machine.devices) // groups
         return len(machine.devices)
     if text in ("gpu", "auto", "xpu"):
+        # The devices cannot be counted. That is so for `gpu` without a CUDA device, for `auto` on
+        # ROCm, and always for `xpu`.
         why = (
             "the installed torch has no CUDA"
             if machine.accelerator == "cpu"

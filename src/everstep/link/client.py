@@ -240,16 +240,19 @@ class LinkClient(Generic[MessageT]):
         try:
             await self._connect_once(session, soft_deadline)
         except LighthouseRefused as error:
+            is_temporary = error.code in (RefusalCode.BUSY, RefusalCode.BAD_VERSION)
+            if not self._has_ever_opened and not is_temporary:
+                # Any other refusal of the first link is final. Later links are always tried again.
+                raise
             if error.code is RefusalCode.BAD_VERSION:
                 # Assume that an upgrade is under way, and restart the timeout. If we gave up, each
                 # failed start of this process would use up one restart of the job.
                 self.waits_for_upgrade = True
                 first_wait.restart()
-            elif not self._has_ever_opened and error.code is not RefusalCode.BUSY:
-                raise
+            is_busy_at_start = error.code is RefusalCode.BUSY and not self._has_ever_opened
             self._log_no_link(
                 f"the lighthouse refuses this process ({error.code.value}): {error}",
-                is_warning=self._has_ever_opened or error.code is RefusalCode.BAD_VERSION,
+                is_warning=not is_busy_at_start,
             )
         except (aiohttp.ClientError, OSError, asyncio.TimeoutError, RemoteProtocolError) as error:
             self._log_no_link(describe_error(error))

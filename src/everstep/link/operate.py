@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from everstep.core.status.alarms import Answer, Ask
+from everstep.core.status import alarms
 from everstep.errors import ConfigError
 from everstep.link.dial import LinkTarget, not_a_lighthouse_message
 from everstep.link.http_requests import request_in_turn
@@ -46,7 +46,7 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
     return request_in_turn(target, "POST", path, scope="operate", may_repeat=may_repeat)
 
 
-def due_alarms(target: LinkTarget, wanted: Ask) -> Answer:
+def due_alarms(target: LinkTarget, wanted: alarms.Ask) -> alarms.Answer:
     """Return the job's alarms that are due, which the caller is to send.
 
     `wanted` says who asks, and for which webhook or command. Raises as `ask` does.
@@ -54,7 +54,7 @@ def due_alarms(target: LinkTarget, wanted: Ask) -> Answer:
     query = {"ask": msgspec.json.encode(wanted).decode()}
     text = ask(target, "alarms", **query)
     try:
-        return msgspec.json.decode(text, type=Answer)
+        return msgspec.json.decode(text, type=alarms.Answer)
     except msgspec.MsgspecError as error:
         raise ConfigError(f"the alarms from {target.url} cannot be decoded: {error}") from error
 

@@ -43,6 +43,7 @@ class SeatClient(NodeClient):
             while (seat := self.seat) is None:
                 self._raise_if_ended_or_refused()
                 self._raise_if_closed()
+                # This returns False if nothing has changed for a while. That is warned of once.
                 has_news = self._wait_for_change()
                 if not has_news and not has_warned and self.is_open:
                     has_warned = True

@@ -14,10 +14,6 @@ its time into the page as one 64-bit word. That write is atomic, and so needs no
 The agent learns its timeouts from past *intervals*, such as the time between two heartbeats. A
 Track (track.py) writes their count and the longest recent one into the page. The first few
 intervals are the *warm-up*, which the agent does not learn from.
-
-A signal handler may raise in the middle of a SectionHandle's start or end. That must not leave the
-section open in Python, but closed in the page. CPython runs signal handlers only at calls and in
-loops. So never put a call or a loop between the assignments that open or close a section.
 """
 
 import functools

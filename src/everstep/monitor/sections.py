@@ -4,7 +4,11 @@ Entering and leaving each write one 64-bit word into the *page*: memory shared w
 (page.py). In the page, each section has a row of words for each thread that uses it.
 
 `__enter__` and `__exit__` run in every step, so they are kept short, and take no lock. beats.py
-creates the SectionHandles, and explains why signal handlers cannot disturb them.
+creates the SectionHandles.
+
+A signal handler may raise in the middle of SectionHandle's `__enter__` or `__exit__`. Python and
+the page must then still agree on whether the section is open. CPython runs signal handlers only at
+calls and in loops. So never put a call or a loop between the assignments in those two methods.
 """
 
 from time import monotonic_ns as clock

@@ -1,4 +1,4 @@
-"""Uploads a state that arrives in chunks to the GPU, through a few buffers of pinned host memory.
+"""Moves the chunks of a state to and from the GPU, through a few buffers of pinned host memory.
 
 A network writes to host memory only, and a GPU reads ordinary host memory several times slower than
 pinned memory. So each chunk gets a pinned buffer, which is uploaded while the next ones arrive.

@@ -101,9 +101,9 @@ class Fetching(Protocol):
     def run(self) -> dict[str, object]:
         """Block until every chunk is verified, and return `arrival.state()`.
 
-        The training thread calls this once. After `abort` it raises StepInterrupted. It raises
-        RecoveryFailed if a retry may succeed, and StateMismatch or ConfigError if it cannot. Once
-        it has returned or raised, nothing may write to the arrival's memory.
+        This is called once. After `abort` it raises StepInterrupted. It raises RecoveryFailed if a
+        retry may succeed, and StateMismatch or ConfigError if it cannot. Once it has returned or
+        raised, nothing may write to the arrival's memory.
         """
 
     def abort(self) -> None:
@@ -117,7 +117,11 @@ class Fetching(Protocol):
 class RecoveryTransport(Protocol):
     """A way to move live state. A process has one such object, and the training thread calls it.
 
-    Only `Fetching.abort` is called by other threads.
+    That thread also runs what `fetch` returns. Other threads only call its `abort`, and read its
+    `report`.
+
+    This interface is for transfers during which the donor pauses. A joiner that runs along reads
+    from a donor that trains on, which only HttpTransport supports, with methods of its own.
 
     A snapshot refers to the donor's live tensors (snapshot.py). The donor pauses until all joiners
     have confirmed that they have the state, or until somebody has died. Then it revokes the

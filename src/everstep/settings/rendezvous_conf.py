@@ -1,6 +1,7 @@
 """Parses `--rdzv-conf`, and reads a node's number from the variables of the cluster's scheduler.
 
-Both `everstep run` and Everstep's rendezvous handler for torchrun use this.
+The two decide how nodes get their ranks. Both `everstep run` and Everstep's rendezvous handler for
+torchrun use this file.
 """
 
 import dataclasses
@@ -131,13 +132,16 @@ def scheduled(environ: Mapping[str, str]) -> NodePlacement:
             # number 0. So this number cannot tell the nodes apart.
             continue
         if variable == "SLURM_PROCID":
+            # `srun` has numbered its tasks. Each task is taken to be one node.
             return NodePlacement(
                 number=number,
                 nodes_started=slurm.tasks,
                 is_meant_as_rank=True,
                 slurm_job_id=slurm.job,
             )
+        # The other variables give a number, and say nothing of how many nodes were started.
         return NodePlacement(number=number)
+    # The node has no number. It may still be the only task of a Slurm job.
     return NodePlacement(nodes_started=slurm.tasks, slurm_job_id=slurm.job)
 
 

@@ -62,18 +62,15 @@ def parse_options(options: Mapping[str, Any], module: torch.nn.Module) -> DdpOpt
         if options.get(name) is not None and not _spans_all_members(options[name]):
             raise ConfigError(f"es.DistributedDataParallel cannot take this {name}: {remedy}")
 
-    # torch has two options for buffers. If both are given, the newer one counts.
-    older = options.get("broadcast_buffers")
-    newer = options.get("forward_sync_buffers")
-    if newer is not None:
-        shares_buffers = bool(newer)
-    elif older is not None:
-        shares_buffers = bool(older)
-    else:
-        shares_buffers = True
-    # `broadcast_buffers=False` also turns off the broadcast of the buffers before the first step.
-    # `forward_sync_buffers=False` does not.
-    skips_initial_buffers = newer is None and not shares_buffers
+    # torch has two options for buffers. If both are given, `forward_sync_buffers` counts.
+    shares_buffers = True
+    skips_initial_buffers = False
+    if options.get("forward_sync_buffers") is not None:
+        shares_buffers = bool(options["forward_sync_buffers"])
+    elif options.get("broadcast_buffers") is not None:
+        shares_buffers = bool(options["broadcast_buffers"])
+        # Only this option also turns off the broadcast of the buffers before the first step.
+        skips_initial_buffers = not shares_buffers
     init_sync = bool(options.get("init_sync", True))
     return DdpOptions(
         shares_buffers=shares_buffers,

@@ -104,8 +104,9 @@ class OpenShard:
         if indices is None:
             self._batches = iter(self._loader)
             return
-        # `indices` has the dataset indices of each batch. So a copy of the loader can begin
-        # anywhere, and need not load the other ranks' batches at all.
+        # The loader is a plain DataLoader, which has no state to keep. `indices` has the dataset
+        # indices of each batch. So a copy of the loader can begin anywhere, and need not load the
+        # other ranks' batches at all.
         starts = range(start_batch * self._ranks, len(indices), self._ranks)
         own_indices = [
             self._batch_for_rank(indices[start : start + self._ranks]) for start in starts

@@ -7,9 +7,9 @@ the old history is given up: when all its holders are dead, or when the operator
 rule G8 of docs/protocol.md.
 
 In this file, *members* are those in `JobState.known_members`: the members of the current quorum,
-and also the joiners that are proposed for the next quorum. A *stranger* is a process that is
-outside of the quorum, and says that it holds training state. A group is *missed* if it is outside
-of the quorum and may hold training state, whether or not it has connected to say so.
+and also the joiners that are proposed for the next quorum. A group is *missed* if it may hold
+training state outside of the quorum. Once a process of that group has connected and says that it
+does, the process is a *stranger*, and the group stays in `JobState.missed`.
 """
 
 from collections.abc import Sequence
@@ -41,15 +41,16 @@ GIVEN_UP = (
     "the operator gave up the state that this group holds: start it again, from its checkpoint"
 )
 # A Cause says why a member is suspected of having failed. These four point to a dead process,
-# rather than a silent, slow or faulty one. PROCESS_EXITED and LEFT prove the death. LINK_CLOSED and
-# SUPERSEDED (a newer process of the member's group has said Hello) only make it likely.
+# rather than a silent, slow or faulty one. PROCESS_EXITED and LEFT count as proof of the death. The
+# operator's word that a member is dead is recorded as PROCESS_EXITED, too. LINK_CLOSED and
+# SUPERSEDED (a newer process of the member's group has said Hello) only make the death likely.
 SIGNS_OF_DEATH = (Cause.PROCESS_EXITED, Cause.LINK_CLOSED, Cause.SUPERSEDED, Cause.LEFT)
 
 
 class Founding:
     """Starts a history with all expected groups, or with `min_replicas` after a timeout."""
 
-    # The causes that prove a member's death: PROCESS_EXITED and LEFT. A test overrides this.
+    # The causes that count as proof of a member's death. A test overrides this.
     known_dead: tuple[Cause, ...] = KNOWN_DEAD
 
     def __init__(self, state: JobState) -> None:

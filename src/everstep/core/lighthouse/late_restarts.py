@@ -2,7 +2,8 @@
 
 Suppose that a group crashes shortly before the end, and the others finish. Its restarted process
 finds no quorum, and would train the whole job again. It must be refused, whereas a process of a new
-run must not. A *run* is one launch of the job, with all restarts of its groups.
+run must not. A *run* is one launch of the job, with all restarts of its groups. The job finishes
+when its scripts do. Its run is over later, when the last agent that was connected then has gone.
 
 A process's agent shows to which run the process belongs. An agent is known by its link, which the
 WorkerBook (worker_book.py) looks up before it calls this file.
@@ -23,7 +24,6 @@ class LateRestarts:
 
     def __init__(self) -> None:
         # The groups that finished the job, and the links of the agents that were connected then.
-        # The job's run is over only when the last of those agents has gone.
         self._finishers: frozenset[str] = frozenset()
         self._agents_at_finish: frozenset[int] = frozenset()
         # The links of agents that connected after the job's end, but before that run was over.
@@ -68,17 +68,17 @@ class LateRestarts:
             # Its script may have a second training, or may have crashed while saving the model.
             return False
         # The job has finished without this group, less than LATE_RESTART_S ago.
-        is_overdue = group in self._absent_at_finish and now < self._late_restart_deadline
+        was_just_absent = group in self._absent_at_finish and now < self._late_restart_deadline
         if not agents:
             # Without an agent, nothing shows to which run the process belongs. So the group's first
             # process is taken for the late restart, and any later one for a new run.
             self._note_if_first_process(group, nonce)
-            return is_overdue and self._absent_at_finish[group] == nonce
+            return was_just_absent and self._absent_at_finish[group] == nonce
         if any(agent in self._agents_at_finish for agent in agents):
             # An agent of the finished run has started this process.
             return True
         # The group may have come back on another node, whose agent is new.
-        return is_overdue and any(agent in self._late_agents for agent in agents)
+        return was_just_absent and any(agent in self._late_agents for agent in agents)
 
     def _note_if_first_process(self, group: str, nonce: str) -> None:
         """Keep the nonce if this is the first process of a missing group to connect.

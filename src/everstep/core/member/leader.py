@@ -158,7 +158,7 @@ class Leader(Replica):
 
     @property
     def _may_followers_leave(self) -> bool:
-        """Whether to tell the followers to end their scripts. They get this as `View.has_left`."""
+        """Whether to tell the followers to end their scripts."""
         has_own_script_ended = LEADER_RANK in self._reports[Leave]
         if has_own_script_ended:
             # The followers end when the leader's script has ended.
@@ -203,7 +203,11 @@ class Leader(Replica):
         return move
 
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
-        """Record this rank's ballot, and cast the group's vote if all ballots are in."""
+        """Record this rank's ballot, and cast the group's vote if all ballots are in.
+
+        If some are missing, `next_move` waits for them and then returns Vote again. The training
+        thread then calls this a second time.
+        """
         if self._ends_with_job:
             # The other groups have finished the job, so this group leaves instead of voting.
             return None, self._end_with_job()
@@ -436,6 +440,7 @@ class Leader(Replica):
             is_settled=self.is_settled,
             is_frozen=self.is_frozen,
             is_in_doubt=self.is_in_doubt,
+            # For a follower, the group has left once its script may end.
             has_left=self._may_followers_leave,
             others_stay=self.others_stay,
             is_comparing=self._is_comparing,

@@ -5,10 +5,10 @@ goodput are all computed from it. From the heartbeats the lighthouse learns who 
 The member itself reads it to see whether its first steps as a joiner are too slow (partial.py), and
 how long it has waited in a collective.
 
+The thread is always in one *activity*. `mark` begins the next, and `evaluate` and `train` switch to
+and from EVALUATING. A *stretch* is one span of COMPUTING, in which the script runs no collective.
 A *section* is a named span of time, such as writing a checkpoint, in which the member does not
-count as stuck. A *stretch* of computing is a time in which the script runs without a collective. It
-begins with the activity COMPUTING, and is measured at the next `mark`. If an evaluation begins
-before that `mark`, the stretch is discarded.
+count as stuck.
 
 The training thread writes without the state machine's lock, and other threads read at any time. So
 values that belong together are kept in a tuple, which is replaced in one assignment.
@@ -115,6 +115,7 @@ class Stopwatch:
         self._add_computing_time(now)
         activity, _ = self.doing
         if activity in SCRIPT_ACTIVITIES:
+            # If this ends a stretch of computing, the stretch is not measured: only `mark` does so.
             self.doing = (Activity.EVALUATING, now)
 
     def train(self, now: float) -> None:

@@ -100,6 +100,7 @@ class Seats:
                 refusal = NodeRefused(NodeRefusal.TIMEOUT, too_few(len(arrived), spec))
                 return [SendToNodes(refusal, self._roster.links(arrived))]
             self._initial_groups = min(len(self._barrier.arrived), spec.max_nodes)
+        # No deadline applies from here on. The nodes stay in `arrived` until they get a seat.
         self._barrier.stop_waiting()
         if len(self._taken) >= spec.max_nodes:
             return []

@@ -103,15 +103,17 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     """The seconds since the job's first step, split by what they were spent on.
 
     A second in which 3 of 4 groups train adds 0.75 s to `training_s`, and 0.25 s to `missing_s`.
+    If those 3 groups book the second on an account other than TRAINING, the 0.75 s go into
+    `disturbed_s` instead.
 
-    The three totals may add up to less than the wall time. They leave out the time in which the
+    These three totals may add up to less than the wall time. They leave out the time in which the
     whole job was down, and the time of steps that a restart has lost. The method `lost` reports
     that remainder as "restarts of the whole job".
     """
 
     # The Unix time at which the job's first step began. It is 0 until a step has committed.
     began_at: Seconds = 0.0
-    # The accounts cover the time up to this Unix time.
+    # The totals cover the time up to this Unix time.
     until: Seconds = 0.0
     training_s: Seconds = 0.0
     # The time in which some groups were missing, weighted by the fraction that was missing.
@@ -126,7 +128,8 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         time of the second snapshot, `current`.
         """
         total_s = (current.total_ms - before.total_ms) / 1e3
-        # This is negative if time that counted as training has been rebooked since.
+        # This can be negative: `before` may have counted a wait as training, which `rebook` has
+        # later moved to DETECTING.
         training_s = (current.training_ms - before.training_ms) / 1e3
         return JobTime(
             began_at=self.began_at or at - total_s,

@@ -35,9 +35,12 @@ def not_a_hang() -> Iterator[None]:
 def report_last_save(last_step: int, save: BackgroundSave | None) -> str | None:
     """Tell the agent whether the job's last step is saved. Return why it is not, or None.
 
-    `save` is this process's latest save, and None if it has needed none. After a failure
-    `everstep run` exits with 1. Without an agent, the failure is printed when the process exits.
-    Nothing is raised, since the script may still save its model after the manager ends.
+    `save` is this process's latest save. It is None only if the last step is the one at which the
+    job has resumed, whose checkpoint exists already.
+
+    After a failure `everstep run` exits with 1. Without an agent, the failure is printed when the
+    process exits. Nothing is raised, since the script may still save its model after the manager
+    ends.
     """
     if save is not None:
         if save.failure:

@@ -111,6 +111,8 @@ class Storage:
         try:
             return self._ls(folder)
         except NotADirectoryError:
+            # The error stands if the root is a file. It is also raised if it proves wrong, since
+            # the folder's content is then unknown.
             if is_root or self._fs.info(self._path(folder))["type"] == "directory":
                 raise
             # A plain file has the subfolder's name, so the subfolder counts as missing.
