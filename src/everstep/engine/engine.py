@@ -72,6 +72,7 @@ from everstep.settings.worker_environment import has_lighthouse
 # If the script passes none of these, this process's lighthouse and group come from the launcher.
 PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
+_REJOINED_IN_PASS = "this group has joined again between its forward pass and the vote"
 _LET_IN_MID_ITERATION = "the others have let it in before the end of an iteration"
 _ENDS_WITHOUT_STATE = (
     "the script's training has ended before this group had all of the job's state. It ends here, "
@@ -414,8 +415,13 @@ class Engine:
         decides whether this group begins the step now, or sits it out.
         """
         must_begin = self._gate.give_up_entrance()
-        if must_begin:
-            self.be_in_step()
+        if not must_begin:
+            return
+        self.be_in_step()
+        # The group may have been evicted since its forward pass, and have joined again just now.
+        # Its gradients then belong to the weights that it had before, and must not count.
+        if self.live_state.has_just_loaded and not self.runs_along_now:
+            self.report_error(RuntimeError(_REJOINED_IN_PASS))
 
     def be_in_step(self) -> None:
         """Begin a step. If necessary, first join, fetch the state, and enter the quorum.

@@ -174,6 +174,11 @@ class LiveState:
         self.load_again(name)
 
     @property
+    def has_just_loaded(self) -> bool:
+        """Whether `load` has been called since the last vote."""
+        return bool(self._recovered)
+
+    @property
     def expects_more_parts(self) -> bool:
         """Whether the state that was taken over has parts that the script has not made yet."""
         return any(name not in self._parts for name in self._recovered)

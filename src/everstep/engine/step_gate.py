@@ -116,12 +116,14 @@ class StepGate:
         if not self.awaits_entrance:
             return False
         self.awaits_entrance = False
-        only_sends_state = self._are_joiners_waiting and not self._was_left_out
-        if only_sends_state:
+        has_waited_to_send = self._are_joiners_waiting and not self._was_left_out
+        if has_waited_to_send:
             # The other members need this group in the step, so the step cannot wait any longer.
+            # The caller handles the case that the group has been evicted since the vote.
             return True
-        # This group is left out, even if it found out between votes and `_was_left_out` is False.
-        # It must not receive the state in the middle of a pass, so it sits out at least this step.
+        # The only other reason to await an entrance is to receive the state, whether a vote has
+        # shown that or not. That must not happen in the middle of a pass, so the group sits out at
+        # least this step.
         if not self.sits_out:
             self._steps_to_sit_out = 1
         return False

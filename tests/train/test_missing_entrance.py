@@ -1,0 +1,56 @@
+"""A step is put off until the top of the loop, but the script makes an extra step before that."""
+
+import os
+import signal
+
+import pytest
+import torch
+
+from tests.kit.groups import Crash, Processes, run_groups
+from tests.kit.loop import assert_same_weights, wrap
+
+SURVIVOR, FROZEN, JOINER = range(3)
+
+
+def extra_step_when_a_group_joins(manager, group, folder):
+    """Make two steps an iteration. FROZEN is stopped in a third, and evicted while it stands."""
+    net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Tanh(), torch.nn.Linear(4, 1))
+    model, optimizer = wrap(manager, net)
+    plan = {"end": 1 << 40, "had_extra_step": False}
+    manager.register_state_dict_fn("plan", plan.update, lambda: plan)
+
+    def step(*, freezes=False):
+        optimizer.zero_grad()
+        loss = model(torch.ones(2, 4)).square().mean()
+        if freezes:
+            (folder / "pid").write_text(str(os.getpid()))
+            os.kill(os.getpid(), signal.SIGSTOP)
+        loss.backward()
+        result = optimizer.step()
+        if plan["had_extra_step"] and result.participants == 3:
+            plan["end"] = min(plan["end"], result.step + 4)
+        return result
+
+    extra_step = None
+    while manager.current_step() < plan["end"]:
+        # After the extra step the groups are at different places of the loop, so any step may end it.
+        if step().step >= plan["end"]:
+            break
+        result = step()
+        if group == JOINER and result.step >= 10 and not (folder / "died").exists():
+            (folder / "died").touch()
+            raise Crash
+        if result.lets_in and not plan["had_extra_step"]:
+            plan["had_extra_step"] = True
+            extra_step = step(freezes=group == FROZEN).committed
+            if group == SURVIVOR:
+                os.kill(int((folder / "pid").read_text()), signal.SIGCONT)
+    return extra_step, net.state_dict()
+
+
+@pytest.mark.soak
+def test_a_group_that_is_evicted_in_that_step_contributes_no_gradients_of_its_old_weights(tmp_path):
+    results = run_groups(3, extra_step_when_a_group_joins, tmp_path, on=Processes(), join="wait")
+    has_extra_step_committed, _ = results[FROZEN]
+    assert has_extra_step_committed is False
+    assert_same_weights([weights for _, weights in results])
