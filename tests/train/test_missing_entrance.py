@@ -54,3 +54,36 @@ def test_a_group_that_is_evicted_in_that_step_contributes_no_gradients_of_its_ol
     has_extra_step_committed, _ = results[FROZEN]
     assert has_extra_step_committed is False
     assert_same_weights([weights for _, weights in results])
+
+
+def extra_step_when_left_out(manager, group):
+    """The weights of group 2 are damaged, so it is left out. It then makes a third step."""
+    net = torch.nn.Linear(4, 1)
+    model, optimizer = wrap(manager, net)
+
+    def step():
+        optimizer.zero_grad()
+        loss = model(torch.ones(2, 4)).square().mean()
+        manager.allreduce(torch.ones(1), "sum").wait()
+        loss.backward()
+        return optimizer.step()
+
+    is_damaged = False
+    extra_step = None
+    while manager.current_step() < 30:
+        if step().step >= 30:
+            break
+        result = step()
+        if group == 2 and result.step >= 10 and not is_damaged:
+            is_damaged = True
+            net.weight.data[0, 0] += 1
+        if result.is_left_out and extra_step is None:
+            extra_step = step().committed
+    return extra_step
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
+def test_a_group_that_is_left_out_does_not_join_again_in_the_middle_of_that_step(ranks):
+    on = Processes(ranks=ranks) if ranks > 1 else None
+    results = run_groups(3, extra_step_when_left_out, on=on, join="wait", min_replicas=3)
+    assert results[-ranks:] == [False] * ranks

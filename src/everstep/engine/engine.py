@@ -552,6 +552,7 @@ class Engine:
         is_average = op == "avg"
         group_result = None
         if copies is not None:
+            self._handle_missing_entrance()
             # Begin the step before the collective within the group. Another rank may be waiting
             # for this one to enter a new quorum. If this rank went into the collective first, each
             # would wait for the other.
