@@ -57,6 +57,7 @@ from everstep.engine.recovering import Recovery
 from everstep.engine.regrouping import start_again_as_groups
 from everstep.engine.sample_sources import SampleSources
 from everstep.engine.script_reductions import AllReduce, checked_reduce_op
+from everstep.engine.stale_gradients import StaleGradients
 from everstep.engine.step_gate import StepGate
 from everstep.engine.step_result import StepResult
 from everstep.engine.stepper import Stepper
@@ -72,7 +73,10 @@ from everstep.settings.worker_environment import has_lighthouse
 # If the script passes none of these, this process's lighthouse and group come from the launcher.
 PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
-_REJOINED_IN_PASS = "this group has joined again between its forward pass and the vote"
+_STALE_GRADIENTS = (
+    "this group has taken over the job's state after its forward pass, so its gradients are "
+    "outdated. To take the state over in time, call manager.start_step() before each forward pass"
+)
 _LET_IN_MID_ITERATION = "the others have let it in before the end of an iteration"
 _ENDS_WITHOUT_STATE = (
     "the script's training has ended before this group had all of the job's state. It ends here, "
@@ -143,6 +147,7 @@ class Engine:
         self.uneven_passes = UnevenPasses(self.modules.in_order, self._announce_pass)
         # The gate knows where an iteration ends, and whether this group sits out.
         self._gate = StepGate()
+        self._stale_gradients = StaleGradients(self.live_state)
 
         # These say how far the job is.
         self.times = JobTimes()
@@ -377,6 +382,7 @@ class Engine:
     def begin_step_for_forward(self) -> None:
         """Begin the step for a forward pass with gradients, unless the gate holds the step back."""
         self._begin_unless_entrance_follows()
+        self._stale_gradients.forward_begins()
         if not self._gate.awaits_entrance:
             self._gate.entrances.note_forward()
             self.step_so_far.has_forward = True
@@ -415,13 +421,8 @@ class Engine:
         decides whether this group begins the step now, or sits it out.
         """
         must_begin = self._gate.give_up_entrance()
-        if not must_begin:
-            return
-        self.be_in_step()
-        # The group may have been evicted since its forward pass, and have joined again just now.
-        # Its gradients then belong to the weights that it had before, and must not count.
-        if self.live_state.has_just_loaded and not self.runs_along_now:
-            self.report_error(RuntimeError(_REJOINED_IN_PASS))
+        if must_begin:
+            self.be_in_step()
 
     def be_in_step(self) -> None:
         """Begin a step. If necessary, first join, fetch the state, and enter the quorum.
@@ -512,6 +513,15 @@ class Engine:
         if not self._gate.sits_out:
             self.stepper.append(reduction)
 
+    def reduce_of_backward(self, reduction: Reduction) -> None:
+        """Add a wrapped module's gradients to the step, and vote no if they are outdated."""
+        self._stale_gradients.backward_runs()
+        self.reduce(reduction)
+        # The gradients of a group that runs along do not count anyway. And before the job's first
+        # step the state holds only initial weights, which the groups usually share.
+        if self._stale_gradients.are_stale and not self.runs_along_now and self.known_step() > 0:
+            self.report_error(RuntimeError(_STALE_GRADIENTS))
+
     def complete_reductions(self) -> None:
         """Block until every reduction so far has its result, or the step is aborted."""
         if not self._gate.sits_out:
@@ -552,7 +562,6 @@ class Engine:
         is_average = op == "avg"
         group_result = None
         if copies is not None:
-            self._handle_missing_entrance()
             # Begin the step before the collective within the group. Another rank may be waiting
             # for this one to enter a new quorum. If this rank went into the collective first, each
             # would wait for the other.
@@ -611,6 +620,7 @@ class Engine:
         self.uneven_passes.step_decided(is_committed=decision.committed)
         self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
         self.samples.step_decided(decision, is_skipped=is_skipped)
+        self._stale_gradients.step_decided()
         self.step_so_far = StepSoFar()
         # Compare the weights between this group's ranks. A group that runs along skips that, since
         # its ranks take the state over at different speeds. `step_committed` numbers the steps from

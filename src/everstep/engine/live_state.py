@@ -149,6 +149,8 @@ class LiveState:
         # The *recovered* state, which has come from another group or from a checkpoint. `load` puts
         # it here, and it is kept for late loads until the next vote.
         self._recovered: dict[str, object] = {}
+        # How often `load` has been called.
+        self.loads = 0
         # The parts that have yet to load their recovered state. `load_late` loads them.
         self._pending_loads: OrderedSet[str] = OrderedSet()
         # The parts registered since the most recent `load`. They may have their initial values.
@@ -172,11 +174,6 @@ class LiveState:
         self.new_parts.add(name)
         # The recovered state may already have an entry for this part. If so, queue a late load.
         self.load_again(name)
-
-    @property
-    def has_just_loaded(self) -> bool:
-        """Whether `load` has been called since the last vote."""
-        return bool(self._recovered)
 
     @property
     def expects_more_parts(self) -> bool:
@@ -242,6 +239,7 @@ class LiveState:
 
     def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
         """Load `state` into the registered parts. The caller has verified all its bytes."""
+        self.loads += 1
         self.is_from_checkpoint = is_from_checkpoint
         self._recovered = state
         self.new_parts.clear()

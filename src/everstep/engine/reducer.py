@@ -433,7 +433,7 @@ class Reducer:
     def _reduce_between_groups(self, bucket: Bucket) -> None:
         if not self._same_batches.is_done and self._engine.num_participants() > 1:
             self._same_batches.remember(bucket.parameters)
-        self._engine.reduce(GradientReduction(bucket))
+        self._engine.reduce_of_backward(GradientReduction(bucket))
 
 
 def _is_scripts_own_pass() -> bool:

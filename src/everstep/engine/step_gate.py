@@ -119,7 +119,7 @@ class StepGate:
         has_waited_to_send = self._are_joiners_waiting and not self._was_left_out
         if has_waited_to_send:
             # The other members need this group in the step, so the step cannot wait any longer.
-            # The caller handles the case that the group has been evicted since the vote.
+            # If the group has been evicted since the vote, stale_gradients.py guards the step.
             return True
         # The only other reason to await an entrance is to receive the state, whether a vote has
         # shown that or not. That must not happen in the middle of a pass, so the group sits out at

@@ -1,4 +1,4 @@
-"""A step is put off until the top of the loop, but the script makes an extra step before that."""
+"""A group takes over the state after its forward pass: in an extra step, or with only submodules."""
 
 import os
 import signal
@@ -83,7 +83,51 @@ def extra_step_when_left_out(manager, group):
 
 
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
-def test_a_group_that_is_left_out_does_not_join_again_in_the_middle_of_that_step(ranks):
+def test_a_group_that_is_left_out_does_not_commit_that_step(ranks):
     on = Processes(ranks=ranks) if ranks > 1 else None
     results = run_groups(3, extra_step_when_left_out, on=on, join="wait", min_replicas=3)
     assert results[-ranks:] == [False] * ranks
+
+
+def steps_with_old_gradients(manager, group, calls_submodules):
+    """Return whether each step has committed in whose pass group 2 has taken over new weights."""
+    net = torch.nn.Sequential(torch.nn.Linear(4, 1))
+    model, optimizer = wrap(manager, net)
+    verdicts = []
+
+    def step():
+        loss = (net[0] if calls_submodules else model)(torch.ones(2, 4)).square().mean()
+        weight = net[0].weight.detach().clone()
+        if not calls_submodules:
+            # In an extra step, this is the first call that can begin the step.
+            manager.start_step()
+        loss.backward()
+        is_replaced = not torch.equal(weight, net[0].weight)
+        result = optimizer.step()
+        optimizer.zero_grad()
+        if is_replaced and result.step > 1:
+            verdicts.append(result.committed)
+        return result
+
+    is_damaged = False
+    has_made_extra_step = False
+    # Without `current_step()` in its condition, the loop has no entrance.
+    while calls_submodules or manager.current_step() < 30:
+        if step().step >= 30:
+            break
+        result = step()
+        if result.step >= 30:
+            break
+        if group == 2 and result.step >= 10 and not is_damaged:
+            is_damaged = True
+            net[0].weight.data[0, 0] += 1
+        if result.is_left_out and not has_made_extra_step:
+            has_made_extra_step = True
+            step()
+    return verdicts
+
+
+@pytest.mark.parametrize("calls_submodules", [True, False])
+def test_gradients_do_not_count_if_the_state_has_arrived_after_their_forward_pass(calls_submodules):
+    results = run_groups(3, steps_with_old_gradients, calls_submodules, join="wait", min_replicas=3)
+    assert results[2] == [False]
